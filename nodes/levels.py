@@ -12,7 +12,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
-LEVEL = 2
+LEVEL = 3
 # The level of version 0.1.0, which does not report it. A cluster has this level until it rises for the first time.
 FIRST_LEVEL = 1
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
