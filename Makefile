@@ -32,13 +32,17 @@ demo: $(BUILT) ## Start a cluster, load it, back it up under load, restore it, c
 .PHONY: test
 test: $(BUILT) ## Run the unit tests, then the scenario tests with real processes
 	$(call say,unit tests)
-	@$(BIN)/python -m pytest tests/unit -n 3 --dist loadgroup
+	@$(BIN)/python -m pytest tests/unit -m "not long" -n 3 --dist loadgroup
 	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
-	@$(BIN)/python -m pytest tests/scenarios -m "not guide" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10
+	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10
 
 .PHONY: guides
 guides: $(BUILT) ## Do what each guide says, and install the wheel, as a new user would
 	@$(BIN)/python -m pytest tests/scenarios -m guide -n 3 --dist loadgroup
+
+.PHONY: long
+long: $(BUILT) ## Run the tests that take too long for `make test`
+	@$(BIN)/python -m pytest tests/unit tests/scenarios -m long -n 2 --dist loadgroup
 
 .PHONY: exhaustive
 exhaustive: $(BUILT) ## Run the unit tests with all their cases, where `make test` runs a sample
