@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 from prometheus_client import Metric
 
+from coordinator.backup.cluster import majority_clock_ms
 from coordinator.backup.jobs import Jobs
 from coordinator.backup.model import Moment
 from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
@@ -168,6 +169,7 @@ async def serve(config: CoordinatorConfig) -> None:
             cluster_id=lambda: client.cluster_id,
             threads=threads,
             clock=clock_ms,
+            cluster_clock=lambda: majority_clock_ms(client.admin),
             locate=place,
             default=config.repositories.get(DEFAULT_REPOSITORY, ""),
             grace_ms=config.garbage_grace_ms,

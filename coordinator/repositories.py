@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import structlog
@@ -86,6 +86,15 @@ class BackgroundThreads:
 Result = TypeVar("Result")
 
 
+class SnapshotOrigin(NamedTuple):
+    """What the coordinator adds to the draft of a manifest: who started the backup, and when the snapshot was taken."""
+
+    policy: str = ""
+    manual_run: bool = False
+    # Calendar time in Unix milliseconds; 0: unknown. The draft has log time, which stays ahead after wrong clocks.
+    taken_ms: int = 0
+
+
 class Repositories:
     """The snapshots in repositories.
 
@@ -129,9 +138,9 @@ class Repositories:
         epoch: int,
         impact: Mapping[str, Any],
         replica_content_ids: Mapping[int, str],
-        policy: str = "",
+        origin: SnapshotOrigin = SnapshotOrigin(),  # noqa: B008 - it is immutable
     ) -> None:
-        """Complete a worker's draft, and write the manifest to the repository. `policy` is the policy of the run.
+        """Complete a worker's draft, and write the manifest to the repository.
 
         Raises:
             LeaseLost: the draft was made under another epoch.
@@ -143,10 +152,17 @@ class Repositories:
             manifest = drafted(draft)
             if manifest.log_position.epoch != epoch:
                 raise LeaseLost(epoch=manifest.log_position.epoch)
+            position = manifest.log_position
             said = {str(node): content_id for node, content_id in replica_content_ids.items()}
             _open(location).publish_manifest(
                 msgspec.structs.replace(
-                    manifest, impact=dict(impact), replica_content_ids=said or None, policy=policy, policies=policies
+                    manifest,
+                    log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
+                    impact=dict(impact),
+                    replica_content_ids=said or None,
+                    policy=origin.policy,
+                    manual_run=origin.manual_run,
+                    policies=policies,
                 )
             )
 

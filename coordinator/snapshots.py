@@ -16,12 +16,12 @@ import grpc.aio
 from coordinator.missing import MissingSnapshots
 from coordinator.repositories import Repositories, named
 from coordinator.restore import check_awaiting, check_members, restore
-from coordinator.retention.keeper import Keeper, SnapshotOwner, decide
+from coordinator.retention.keeper import Keeper
 from coordinator.retention.planning import Decision
 from coordinator.runs import Feed
 from quiesce.addresses import client_address
 from quiesce.client import Admin
-from quiesce.errors import InvalidRequest, QuiesceError, UnknownPolicy, UnknownSnapshot
+from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
 
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
@@ -29,7 +29,9 @@ from quiesce.limits import RESPONSE_BYTES
 from quiesce.repository import Repository, VerifyStep, notes
 from quiesce.repository.removal import keep_enough, pin, pin_reasons, remove_snapshot, unpin
 from quiesce.rpc import page
+from quiesce.rpc.access import require_right
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_PURGE
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
@@ -146,43 +148,48 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Explain why a snapshot is kept or will be removed."""
         location, now_ms = self._locate(request.repository), self._clock()
         manifest = await self._repositories.manifest(location, named(request.snapshot_id))
-        owner: SnapshotOwner | None = None
+        decision: Decision | None = None
         if manifest.policy:
             try:
-                owner = await self._keeper.owner_of(manifest.policy)
+                decision = await self._keeper.explain(manifest.policy, location, manifest.snapshot_id)
             except UnknownPolicy:
                 other = f"its policy {manifest.policy} no longer exists: only `quiesce snapshots delete` deletes it"
             else:
                 other = f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}"
         else:
             other = "no policy created it: only `quiesce snapshots delete` deletes it"
-
-        def explain(there: Repository) -> Decision:
-            if owner is not None and owner.owns(manifest):
-                for decision in decide(there, owner, now_ms):
-                    if decision.snapshot_id == manifest.snapshot_id:
-                        return decision
-            pins = pin_reasons(there, now_ms, manifest.snapshot_id).values()
-            reasons = (*(f"pinned: {why}" for why in pins), other)
-            return Decision(manifest.snapshot_id, manifest.log_position.time_ms, keep=True, reasons=reasons)
-
-        decision = await self._threads.use(location, explain)
+        if decision is None:
+            pins = await self._threads.use(location, lambda there: pin_reasons(there, now_ms, manifest.snapshot_id))
+            reasons = (*(f"pinned: {why}" for why in pins.values()), other)
+            decision = Decision(manifest.snapshot_id, manifest.log_position.time_ms, keep=True, reasons=reasons)
         return snapshot_pb2.SnapshotExplanation(decision=decision_message(decision), policy=manifest.policy)
 
     async def Delete(
         self, request: snapshot_pb2.DeleteSnapshotRequest, context: Context
     ) -> snapshot_pb2.DeleteSnapshotResponse:
-        """Remove one snapshot. With `force`, one that has disappeared is no longer reported."""
+        """Remove one snapshot. With `force`, one that has disappeared is no longer reported.
+
+        `force` needs the right `purge` only if the deletion would be refused without it.
+        """
         location, now_ms = self._locate(request.repository), self._clock()
+        snapshot_id = named(request.snapshot_id)
 
-        def delete(there: Repository) -> bool:
-            enough = (lambda _: None) if request.force else keep_enough(there)
-            # With `force`, a snapshot with an unreadable manifest can be deleted too.
+        def delete(repository: Repository) -> bool:
+            repository.read_manifest(snapshot_id)
+            return remove_snapshot(repository, snapshot_id, keep_enough(repository), now_ms=now_ms)
+
+        def purge(repository: Repository) -> bool:
+            return remove_snapshot(repository, snapshot_id, lambda _: None, now_ms=now_ms)
+
+        try:
+            existed = await self._threads.use(location, delete)
+        except (LastSnapshot, DamagedObject, UnknownSnapshot):
+            # A snapshot that cannot be read, or has disappeared, may be the last one too.
             if not request.force:
-                there.read_manifest(named(request.snapshot_id))
-            return remove_snapshot(there, request.snapshot_id, enough, now_ms=now_ms)
-
-        if not await self._threads.use(location, delete):
+                raise
+            require_right(RIGHT_PURGE)
+            existed = await self._threads.use(location, purge)
+        if not existed:
             if not any(one.id == request.snapshot_id for one in self._missing.summaries(location, ())):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=location)
             # If this fails, the next look finds the deletion.
@@ -259,6 +266,9 @@ class RetentionService(RetentionServicer):
     ) -> retention_pb2.CollectGarbageResponse:
         """Remove objects that no snapshot needs."""
         grace_ms = request.grace_ms if request.HasField("grace_ms") else None
+        if grace_ms is not None and grace_ms < self._keeper.grace_ms and not request.dry_run:
+            # With a shorter grace period, callers could delete files that a running backup or restore still needs.
+            require_right(RIGHT_PURGE)
         found = await self._keeper.collect(self._locate(request.repository), grace_ms=grace_ms, dry_run=request.dry_run)
         return retention_pb2.CollectGarbageResponse(
             removed=len(found.removed),

@@ -745,13 +745,13 @@ class PolicyExists(QuiesceError, status=Status.ALREADY_EXISTS):
 
 class SnapshotPinned(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Snapshot `{snapshot_id}` in repository {repository} is pinned: {reason}. If it is no longer needed, run `quiesce
-    snapshots unpin {snapshot_id}`. The pin of a restore or a check is removed when it ends.
+    snapshots unpin {snapshot_id}`, which needs the right `purge`. The pin of a restore or a check ends with it.
     """
 
 
 class LastSnapshot(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Snapshot `{snapshot_id}` cannot be deleted: policy {policy} would have {left} complete snapshots of the same
-    databases, and must keep {wanted}. `quiesce snapshots delete {snapshot_id} --force` deletes it anyway.
+    """Snapshot `{snapshot_id}` cannot be deleted: {owner} would have {left} complete snapshots of the same databases
+    in this repository, and must keep {wanted}. To delete it anyway, add `--force`, which needs the right `purge`.
     """
 
 

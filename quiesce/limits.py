@@ -42,6 +42,8 @@ DEFINITIONS_BYTES = 16 * MEBIBYTE
 USERS = 1_000
 TOKENS = 100
 USER_DATABASES = 100
+# Retention keeps a snapshot that is not copied yet until it is this many days old.
+COPY_WAIT_DAYS = 7
 # The entries in each chain of the audit log, and the days for which they are kept.
 AUDIT_ENTRIES = 100_000
 AUDIT_DAYS = 90

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from statistics import median_low
 from typing import Self
 
 import structlog
@@ -45,6 +46,16 @@ async def survey(nodes: Admin) -> ClusterSurvey:
     voters = [member for member in leader.members if not member.learner]
     replicas = tuple(_replica(member, statuses.get(member.node_id), leader) for member in voters)
     return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, held(leader))
+
+
+async def majority_clock_ms(nodes: Admin) -> int:
+    """Return the Unix milliseconds that the clocks of most nodes that answer have reached; 0: unknown.
+
+    Raises:
+        Unavailable: no node answers.
+    """
+    statuses = [status for _, status in await nodes.statuses() if isinstance(status, NodeStatus)]
+    return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
 
 
 async def nodes_without_access(nodes: Admin, repository: str, node_id: int) -> list[tuple[int, NodeCannotWrite]]:

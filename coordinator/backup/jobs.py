@@ -169,11 +169,17 @@ class Jobs:
         return all_seen
 
     async def start(
-        self, wanted: CreateBackupRequest, repository: str, *, job_id: str = "", policy: str = ""
+        self,
+        wanted: CreateBackupRequest,
+        repository: str,
+        *,
+        job_id: str = "",
+        policy: str = "",
+        manual_run: bool = False,
     ) -> BackupRunner | BackupJob:
         """Start a backup. If the same request has already started a job, return that job, which may have ended.
 
-        The runs of policies have a job id already, `job_id`.
+        The runs of policies have a job id already, `job_id`. With `manual_run`, an operator started the run.
 
         Raises:
             RequestIdReused: a different request has the same id.
@@ -199,7 +205,7 @@ class Jobs:
                 # Check this before a replica is drained in vain.
                 await self._client.database(name)
             job_id = job_id or f"job-{self._new_snapshot_id()}"
-            job, first = await self._prepare(job_id, wanted, repository, timeouts, policy)
+            job, first = await self._prepare(job_id, wanted, repository, timeouts, policy, manual_run=manual_run)
             return self._begin(job, first, await self._leadership.create(self._history, job.recorded()))
 
     async def _started_by(self, wanted: CreateBackupRequest) -> BackupRunner | BackupJob | None:
@@ -287,7 +293,14 @@ class Jobs:
             )
 
     async def _prepare(
-        self, job_id: str, wanted: CreateBackupRequest, repository: str, timeouts: JobTimeouts, policy: str
+        self,
+        job_id: str,
+        wanted: CreateBackupRequest,
+        repository: str,
+        timeouts: JobTimeouts,
+        policy: str,
+        *,
+        manual_run: bool,
     ) -> tuple[BackupJob, list[BackupEffect]]:
         entries = await self._history.latest()
         await self._history.prune(entries)
@@ -300,6 +313,7 @@ class Jobs:
             last_used=_last_used(entries),
             failed=self._failed(entries),
             policy=policy,
+            manual_run=manual_run,
             drain=drain_of(wanted.drain),
             create_repository=wanted.create_repository or not _published(entries, repository),
             request_id=wanted.request_id,

@@ -123,6 +123,8 @@ class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     failed: frozenset[int] = frozenset()
     # The policy that the job belongs to. Empty: a manual backup.
     policy: str = ""
+    # Whether an operator started this run of the policy.
+    manual_run: bool = False
     drain: Drain = Drain.AUTO
     # Create the repository if it does not exist. False if an earlier backup has published a snapshot there: an empty
     # directory is then a missing mount.
@@ -187,7 +189,7 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPosition:
-    """The log position that a snapshot contains."""
+    """The log position that a snapshot contains, and its calendar time in Unix milliseconds."""
 
     term: int
     index: int

@@ -28,7 +28,7 @@ from coordinator.backup.model import (
 from coordinator.backup.pacing import LatencyMonitor, Pacer
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease
 from coordinator.documents import StoredDocument
-from coordinator.repositories import Repositories, drafted
+from coordinator.repositories import Repositories, SnapshotOrigin, drafted
 from coordinator.runs import Feed, Recorder, RunHistory
 from quiesce.client import Admin
 from quiesce.errors import (
@@ -309,8 +309,9 @@ class BackupRunner:
                 # A coordinator that takes over the job must know that the snapshot may already be published.
                 await self.recorder.written()
                 impact, replica_content_ids = await self._impact(effect), dict(effect.replica_content_ids)
-                policy = self.job.request.policy
-                await self._repositories.publish(repository, draft, epoch, impact, replica_content_ids, policy)
+                request, position = self.job.request, self.job.log_position
+                origin = SnapshotOrigin(request.policy, request.manual_run, position.time_ms if position else 0)
+                await self._repositories.publish(repository, draft, epoch, impact, replica_content_ids, origin)
                 return effects.Published(ticket)
             case effects.ReleaseLease():
                 await self._release(effect)

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 import structlog
@@ -19,6 +20,7 @@ from coordinator.retention.planning import Decision, Kept, plan
 from coordinator.schedule.policies import BackupPolicy, Rules, RunKind
 from coordinator.schedule.scheduler import PolicyStore, keep_looking
 from quiesce.errors import QuiesceError, RepositoryMissing
+from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.repository import Repository
 from quiesce.repository.garbage import Collected, collect
 from quiesce.repository.removal import Standing, keep_enough, pin_reasons, remove_snapshot, whole
@@ -47,20 +49,37 @@ class SnapshotOwner:
         return (manifest.cluster_id, manifest.policy) == (self.cluster_id, self.policy)
 
 
+@dataclass(frozen=True, slots=True)
+class OtherSites:
+    """What the other repositories of a policy mean for the retention in one of them."""
+
+    # For the first repository: up to which log index the snapshots are copied, by the name of each target.
+    copied_indexes: Mapping[str, int] = field(default_factory=dict)
+    # For a repository of copies: the reasons of the pins in the first repository, by snapshot id.
+    pins: Mapping[str, str] = field(default_factory=dict)
+
+    def pending_copies(self, manifest: Manifest) -> tuple[str, ...]:
+        """Return the names of the repositories that still wait for a copy of a snapshot."""
+        return tuple(name for name, index in self.copied_indexes.items() if index < manifest.log_position.index)
+
+
 class StillPromised(Exception):
     """The rules now keep a snapshot that was to be removed, because other snapshots are gone."""
 
 
-def decide(repository: Repository, owner: SnapshotOwner, now_ms: int, coming: Kept | None = None) -> list[Decision]:
+def decide(
+    repository: Repository, owner: SnapshotOwner, sites: OtherSites, now_ms: int, coming: Kept | None = None
+) -> list[Decision]:
     """Return a decision for each snapshot of the policy, newest first. `coming` is one that does not exist yet."""
     # Skip unreadable manifests. Their snapshots may belong to another policy.
     manifests = repository.list_snapshots(lambda _: None)
-    return _decide(repository, owner, manifests, pin_reasons(repository, now_ms), now_ms, coming)
+    return _decide(repository, owner, sites, manifests, pin_reasons(repository, now_ms), now_ms, coming)
 
 
 def _decide(
     repository: Repository,
     owner: SnapshotOwner,
+    sites: OtherSites,
     manifests: list[Manifest],
     pins: dict[str, str],
     now_ms: int,
@@ -76,13 +95,16 @@ def _decide(
             verified.get(m.snapshot_id, 0),
             whole=m.snapshot_id in good,
             databases=None if m.complete else frozenset(one.name for one in m.databases),
+            log_index=m.log_position.index if m.cluster_id == owner.cluster_id else 0,
+            manual=m.manual_run,
+            pending_copies=sites.pending_copies(m),
         )
         for m in mine
     ]
-    return plan([*snapshots, coming] if coming else snapshots, owner.rules, pins, now_ms)
+    return plan([*snapshots, coming] if coming else snapshots, owner.rules, {**sites.pins, **pins}, now_ms)
 
 
-def carry_out(repository: Repository, owner: SnapshotOwner, snapshot_id: str, now_ms: int) -> bool:
+def carry_out(repository: Repository, owner: SnapshotOwner, sites: OtherSites, snapshot_id: str, now_ms: int) -> bool:
     """Remove a snapshot if the rules still allow it. Return False if it does not exist any longer.
 
     Raises:
@@ -94,7 +116,7 @@ def carry_out(repository: Repository, owner: SnapshotOwner, snapshot_id: str, no
     def check(standing: Standing) -> None:
         if standing.removed is None or not owner.owns(standing.removed):
             raise StillPromised("its manifest cannot be read, or is not that of a run of the policy")
-        decisions = _decide(repository, owner, [*standing.left, standing.removed], standing.pins, now_ms)
+        decisions = _decide(repository, owner, sites, [*standing.left, standing.removed], standing.pins, now_ms)
         for decision in decisions:
             if decision.snapshot_id == snapshot_id and decision.keep:
                 raise StillPromised(", ".join(decision.reasons))
@@ -126,6 +148,7 @@ class Keeper:
         cluster_id: returns the cluster's id, or None before the cluster was reached.
         threads: runs calls to repositories.
         clock: returns Unix milliseconds.
+        cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
         locate: returns the path of a repository that a policy names.
         default: the coordinator's default repository; empty: none.
         grace_ms: how long an object must be unused before it is removed.
@@ -138,6 +161,7 @@ class Keeper:
         cluster_id: Callable[[], str | None],
         threads: BackgroundThreads,
         clock: Callable[[], int],
+        cluster_clock: Callable[[], Awaitable[int]],
         locate: Callable[[str], str],
         default: str,
         grace_ms: int,
@@ -146,6 +170,7 @@ class Keeper:
         self._cluster_id = cluster_id
         self.threads = threads
         self._clock = clock
+        self._cluster_clock = cluster_clock
         self._locate = locate
         self._default = default
         self.grace_ms = grace_ms
@@ -201,35 +226,72 @@ class Keeper:
         With `after_next_run`, it is what they will decide after the next scheduled backup.
         """
         policy = (await self._policies.find(name)).value
-        owner, now_ms = self._owner(policy), self._clock()
+        now_ms = await self._calendar_ms()
         coming = None
         if after_next_run and (next_ms := policy.next_ms(RunKind.BACKUP, now_ms)):
-            now_ms, coming = next_ms, Kept(_COMING, next_ms, databases=frozenset(policy.spec.databases) or None)
+            databases = frozenset(policy.spec.databases) or None
+            now_ms, coming = next_ms, Kept(_COMING, next_ms, databases=databases, log_index=sys.maxsize)
         found: list[Decision] = []
         for place in policy.retained_in:
-            found += await self.threads.use(self._locate(place), lambda there: decide(there, owner, now_ms, coming))
+            found += await self._plan_at(self._locate(place), policy, now_ms, coming)
         return [decision for decision in found if decision.snapshot_id != _COMING]
+
+    async def explain(self, name: str, location: str, snapshot_id: str) -> Decision | None:
+        """Return what the rules of a policy decide about a snapshot; None if it is not one of the policy.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
+        policy = (await self._policies.find(name)).value
+        decisions = await self._plan_at(location, policy, await self._calendar_ms())
+        return next((decision for decision in decisions if decision.snapshot_id == snapshot_id), None)
+
+    async def _plan_at(
+        self, location: str, policy: BackupPolicy, now_ms: int, coming: Kept | None = None
+    ) -> list[Decision]:
+        owner, sites = self._owner(policy), await self._other_sites(location, policy, now_ms)
+        return await self.threads.use(location, lambda there: decide(there, owner, sites, now_ms, coming))
+
+    async def _other_sites(self, location: str, policy: BackupPolicy, now_ms: int) -> OtherSites:
+        """Return what retention at `location` must respect. No copy is deleted while the first repository fails."""
+        first, *targets = policy.spec.places
+        if location == self._locate(first):
+            return OtherSites({name or DEFAULT_REPOSITORY: policy.copy_state(name).index for name in targets})
+        return OtherSites(pins=await self.threads.use(self._locate(first), lambda source: pin_reasons(source, now_ms)))
+
+    async def _calendar_ms(self) -> int:
+        """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
+        return min(await self._cluster_clock() or sys.maxsize, self._clock())
 
     async def apply(self, name: str) -> Applied:
         """Remove the snapshots that no rule of a policy keeps, in all its repositories. Raises UnknownPolicy."""
         policy = (await self._policies.find(name)).value
-        owner, now_ms = self._owner(policy), self._clock()
+        started_ms, now_ms = self._clock(), await self._calendar_ms()
         applied, changed = Applied([], [], {}), []
         failed: QuiesceError | None = None
         for place in policy.retained_in:
             removed = len(applied.removed)
             try:
-                await self._apply_at(self._locate(place), owner, now_ms, applied)
+                await self._apply_at(self._locate(place), policy, now_ms, applied)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 failed = error
             if len(applied.removed) > removed:
                 changed.append(self._locate(place))
-        lines = [f"snapshot {one} deleted: no rule keeps it" for one in applied.removed[:_MAX_NOTED]]
+        warnings = {decision.snapshot_id: decision.reasons[1:] for decision in applied.decisions if not decision.keep}
+        lines = [
+            "; ".join((f"snapshot {snapshot_id} deleted: no rule keeps it", *warnings[snapshot_id]))
+            for snapshot_id in applied.removed[:_MAX_NOTED]
+        ]
         if len(applied.removed) > _MAX_NOTED:
             lines.append(f"and {len(applied.removed) - _MAX_NOTED} more snapshots were deleted")
         lines += [f"snapshot {one} was not deleted: {why}" for one, why in applied.refused.items()][:_MAX_NOTED]
-        await self._note(name, lines, retained_ms=now_ms if failed is None else None)
+        await self._note(name, lines)
+        if failed is None:
+            # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
+            await self._policies.change(
+                name, lambda now: replace(now, retained_ms=started_ms) if now.copies == policy.copies else now
+            )
         for location in changed:
             with contextlib.suppress(QuiesceError):
                 await self.collect(location)
@@ -237,20 +299,20 @@ class Keeper:
             raise failed
         return applied
 
-    async def _apply_at(self, location: str, owner: SnapshotOwner, now_ms: int, applied: Applied) -> None:
-        decisions = await self.threads.use(location, lambda there: decide(there, owner, now_ms))
+    async def _apply_at(self, location: str, policy: BackupPolicy, now_ms: int, applied: Applied) -> None:
+        decisions = await self._plan_at(location, policy, now_ms)
         applied.decisions.extend(decisions)
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
         for decision in reversed(decisions):
             what = "keep" if decision.keep else "remove"
-            log.info(what, policy=owner.policy, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
+            log.info(what, policy=policy.spec.name, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
             if not decision.keep:
-                await self._step(location, owner, decision, applied)
+                await self._step(location, policy, decision.snapshot_id, now_ms, applied)
 
-    async def _step(self, location: str, owner: SnapshotOwner, decision: Decision, applied: Applied) -> None:
-        snapshot_id, now_ms = decision.snapshot_id, self._clock()
+    async def _step(self, location: str, policy: BackupPolicy, snapshot_id: str, now_ms: int, applied: Applied) -> None:
         try:
-            if await self.threads.use(location, lambda there: carry_out(there, owner, snapshot_id, now_ms)):
+            owner, sites = self._owner(policy), await self._other_sites(location, policy, now_ms)
+            if await self.threads.use(location, lambda there: carry_out(there, owner, sites, snapshot_id, now_ms)):
                 applied.removed.append(snapshot_id)
         except StillPromised as why:
             applied.refused[snapshot_id] = str(why)
@@ -271,20 +333,17 @@ class Keeper:
             )  # fmt: skip
         return found
 
-    async def owner_of(self, policy: str) -> SnapshotOwner:
-        """Return the owner of a policy's snapshots. Raises UnknownPolicy."""
-        return self._owner((await self._policies.find(policy)).value)
-
     def _owner(self, policy: BackupPolicy) -> SnapshotOwner:
         return SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules)
 
-    async def _note(self, name: str, lines: list[str], retained_ms: int | None = None) -> None:
+    async def _note(self, name: str, lines: list[str]) -> None:
         def change(policy: BackupPolicy) -> BackupPolicy:
             for line in lines:
                 policy = policy.noted(self._clock(), line)
-            return policy if retained_ms is None else replace(policy, retained_ms=retained_ms)
+            return policy
 
-        await self._policies.change(name, change)
+        if lines:
+            await self._policies.change(name, change)
 
 
 def _not_carried_out(error: QuiesceError) -> None:

@@ -5,10 +5,17 @@ In doubt a snapshot is kept. It is removed only if every rule, pin and guarantee
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from coordinator.schedule.policies import Rules
+from quiesce.limits import COPY_WAIT_DAYS
+from quiesce.text import DAY_MS
+
+# The clocks of a cluster and its coordinator may differ by this much. A later time of a snapshot is in the future.
+_CLOCK_SKEW_MS = 300_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +32,12 @@ class Kept:
     whole: bool = True
     # None: all databases of the cluster.
     databases: frozenset[str] | None = None
+    # The index of its log position; 0: it is from the log of another cluster.
+    log_index: int = 0
+    # Whether `quiesce policies run` made it, and not the schedule.
+    manual: bool = False
+    # The repositories that still wait for a copy of it.
+    pending_copies: tuple[str, ...] = ()
 
     def holds(self, databases: frozenset[str] | None) -> bool:
         """Return whether the snapshot contains these databases."""
@@ -33,7 +46,7 @@ class Kept:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Whether to keep a snapshot. `reasons` has all reasons for keeping it, or the one reason for removing it."""
+    """Whether to keep a snapshot, and why."""
 
     snapshot_id: str
     at_ms: int
@@ -50,55 +63,92 @@ def plan(snapshots: Sequence[Kept], rules: Rules, pins: Mapping[str, str], now_m
         pins: reasons by snapshot id, for snapshots that are pinned or being read by a restore.
         now_ms: Unix milliseconds.
     """
-    newest_first = sorted(snapshots, key=lambda one: (one.at_ms, one.snapshot_id), reverse=True)
-    reasons: dict[str, list[str]] = {one.snapshot_id: [] for one in newest_first}
-    for one in newest_first:
-        if (pin := pins.get(one.snapshot_id)) is not None:
-            reasons[one.snapshot_id].append(f"pinned: {pin}")
-    if rules.keeps_all:
-        for one in newest_first:
-            reasons[one.snapshot_id].append("the policy has no retention rules")
-    for one in newest_first:
-        if not one.whole:
-            reasons[one.snapshot_id].append(
-                "it is damaged, and no rule applies to it. Check it, then delete it by hand"
-            )
-    usable = [one for one in newest_first if one.whole]
-    _by_rules(usable, rules, now_ms, reasons)
-    _never_less(usable, rules, reasons)
-    return [
-        Decision(one.snapshot_id, one.at_ms, bool(why), tuple(why) or ("no rule of the policy keeps it",))
-        for one, why in ((one, reasons[one.snapshot_id]) for one in newest_first)
-    ]
+    newest_first = sorted(snapshots, key=lambda snapshot: (snapshot.at_ms, snapshot.snapshot_id), reverse=True)
+    reasons: dict[str, list[str]] = defaultdict(list)
+    usable = []
+    for snapshot in newest_first:
+        why = reasons[snapshot.snapshot_id]
+        if (pin := pins.get(snapshot.snapshot_id)) is not None:
+            why.append(f"pinned: {pin}")
+        if rules.keeps_all:
+            why.append("the policy has no retention rules")
+        if not snapshot.whole:
+            why.append("it is damaged, and no rule applies to it. Check it, then delete it by hand")
+        elif snapshot.at_ms > now_ms + _CLOCK_SKEW_MS:
+            # As in restic. It is unknown which clock is wrong, so the snapshot neither goes nor replaces another one.
+            why.append("its time is in the future, and no rule applies to it. Check the clocks, then delete it by hand")
+        else:
+            usable.append(snapshot)
+    # If a clock was wrong, the order of the log differs from that of the times. A snapshot stays if either keeps it.
+    for ordered in (usable, sorted(usable, key=lambda snapshot: snapshot.log_index, reverse=True)):
+        for snapshot_id, why in _apply_rules(ordered, rules, now_ms).items():
+            if ordered is usable or not reasons[snapshot_id]:
+                reasons[snapshot_id] += why
+        _keep_minimum(ordered, rules, reasons)
+    return [_decide(snapshot, reasons[snapshot.snapshot_id], now_ms) for snapshot in newest_first]
 
 
-def _by_rules(newest_first: Sequence[Kept], rules: Rules, now_ms: int, reasons: dict[str, list[str]]) -> None:
-    for number, one in enumerate(newest_first[: rules.last], 1):
-        reasons[one.snapshot_id].append(f"last {number} of {rules.last}")
-    for one in newest_first:
-        # This also keeps snapshots from the future: a clock was wrong, but it is unknown which one.
-        if rules.within_ms and one.at_ms > now_ms - rules.within_ms:
-            reasons[one.snapshot_id].append("younger than --keep-within")
+def _decide(snapshot: Kept, reasons: list[str], now_ms: int) -> Decision:
+    """Return the decision for a snapshot. One that has no reasons to stay still waits for its copies."""
+    keep, targets = bool(reasons), ", ".join(snapshot.pending_copies)
+    if not keep:
+        keep = bool(targets) and now_ms - snapshot.at_ms < COPY_WAIT_DAYS * DAY_MS
+        if keep:
+            reasons = [f"it waits for its copy to {targets}, for {COPY_WAIT_DAYS} days at most"]
+        else:
+            reasons = ["no rule of the policy keeps it"]
+            reasons += [f"the copy to {targets} was not complete after {COPY_WAIT_DAYS} days"] if targets else []
+    return Decision(snapshot.snapshot_id, snapshot.at_ms, keep, tuple(reasons))
+
+
+def _apply_rules(newest_first: Sequence[Kept], rules: Rules, now_ms: int) -> dict[str, list[str]]:
+    """Return the rules that keep each snapshot, by id.
+
+    An operator often starts a run after a mistake. So scheduled snapshots are judged as if there were no manual ones.
+    """
+    reasons: dict[str, list[str]] = defaultdict(list)
+    for snapshot, rule in _match_rules([snapshot for snapshot in newest_first if not snapshot.manual], rules, now_ms):
+        reasons[snapshot.snapshot_id].append(rule)
+    for snapshot, rule in _match_rules(newest_first, rules, now_ms):
+        if snapshot.manual:
+            reasons[snapshot.snapshot_id].append(rule)
+    if any(count for _, count, _ in rules.periods()):
+        # A period keeps only its last snapshot. Without this, a manual run would replace an earlier one of the day.
+        for snapshot in takewhile(lambda snapshot: snapshot.manual, newest_first):
+            if not reasons[snapshot.snapshot_id]:
+                reasons[snapshot.snapshot_id].append("a manual run, kept until the next scheduled backup")
+    return reasons
+
+
+def _match_rules(newest_first: Sequence[Kept], rules: Rules, now_ms: int) -> Iterator[tuple[Kept, str]]:
+    """Yield a snapshot and the name of a rule for each rule that keeps the snapshot."""
+    for number, snapshot in enumerate(newest_first[: rules.last], 1):
+        yield snapshot, f"last {number} of {rules.last}"
+    for snapshot in newest_first:
+        if rules.within_ms and snapshot.at_ms > now_ms - rules.within_ms:
+            yield snapshot, "younger than --keep-within"
     for name, count, period_of in rules.periods():
         seen: set[tuple[int, ...]] = set()
-        for one in newest_first:
-            period = period_of(rules.local(one.at_ms))
+        for snapshot in newest_first:
+            period = period_of(rules.local(snapshot.at_ms))
             if period in seen:
                 continue
             if len(seen) == count:
                 break
             seen.add(period)
-            reasons[one.snapshot_id].append(f"{name} {len(seen)} of {count}")
+            yield snapshot, f"{name} {len(seen)} of {count}"
 
 
-def _never_less(newest_first: Sequence[Kept], rules: Rules, reasons: dict[str, list[str]]) -> None:
-    # A policy may have changed from all databases to one. Its newer snapshots then do not replace the older ones.
-    for databases in dict.fromkeys(one.databases for one in newest_first):
-        equal = [one for one in newest_first if one.holds(databases)]
-        for one in equal[: rules.minimum]:
-            if not reasons[one.snapshot_id]:
-                reasons[one.snapshot_id].append(f"one of the newest {rules.minimum}, which are always kept")
-        # A verified snapshot is worth more than newer ones that are not verified.
-        proven = next((one for one in equal if one.verified_ms), None)
-        if proven is not None and not reasons[proven.snapshot_id]:
-            reasons[proven.snapshot_id].append("the newest one that a restore drill has verified")
+def _keep_minimum(newest_first: Sequence[Kept], rules: Rules, reasons: dict[str, list[str]]) -> None:
+    """Add a reason to the snapshots that stay whatever the rules say: of all snapshots, and of the scheduled ones."""
+    for group in (newest_first, [snapshot for snapshot in newest_first if not snapshot.manual]):
+        # A policy may have changed from all databases to one. Its newer snapshots then do not replace the older ones.
+        for databases in dict.fromkeys(snapshot.databases for snapshot in group):
+            equal = [snapshot for snapshot in group if snapshot.holds(databases)]
+            for snapshot in equal[: rules.minimum]:
+                if not reasons[snapshot.snapshot_id]:
+                    reasons[snapshot.snapshot_id].append(f"one of the newest {rules.minimum}, which are always kept")
+            # A verified snapshot is worth more than newer ones that are not verified.
+            proven = next((snapshot for snapshot in equal if snapshot.verified_ms), None)
+            if proven is not None and not reasons[proven.snapshot_id]:
+                reasons[proven.snapshot_id].append("the newest one that a restore drill has verified")

@@ -382,7 +382,8 @@ class Scheduler:
             drain=drain_message(spec.drain),
         )
         location = self._locate(request.repository)
-        await self._jobs.start(request, location, job_id=policy.backups.run_id, policy=spec.name)
+        runs = policy.backups
+        await self._jobs.start(request, location, job_id=runs.run_id, policy=spec.name, manual_run=runs.table.manual)
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         location, drill_id = self._locate(policy.spec.places[0]), policy.drills.run_id if policy.drills else ""

@@ -131,6 +131,9 @@ class Timetable:
     waiting_ms: int = 0
     retry_at_ms: int = 0
     paused: bool = False
+    # Whether an operator started the latest run, and the run that waits.
+    manual: bool = False
+    waiting_manual: bool = False
 
     def wake_at(self, plan: Schedule) -> int | None:
         """Return when to call `tick` next, if no other event comes first; None: never."""
@@ -150,7 +153,7 @@ class Timetable:
         first = plan.after(self.decided_ms)
         if first > now_ms:
             if self.retry_at_ms and now_ms >= self.retry_at_ms:
-                return _start(self, self.moment_ms, self.attempt + 1)
+                return _start(self, self.moment_ms, self.attempt + 1, manual=self.manual)
             return self, []
         last = plan.latest(now_ms)
         decisions: list[Decision] = []
@@ -174,7 +177,7 @@ class Timetable:
         if failed and failures > plan.retry.attempts:
             decisions.append(Alarm(self.moment_ms, failures))
         if self.waiting_ms:
-            table, more = _start(table, self.waiting_ms, 0)
+            table, more = _start(table, self.waiting_ms, 0, manual=self.waiting_manual)
             return table, decisions + more
         if failed and not decisions and not self.paused:
             table = replace(table, retry_at_ms=now_ms + plan.retry.pause_ms(failures))
@@ -189,15 +192,15 @@ class Timetable:
         return replace(self, paused=False, decided_ms=max(self.decided_ms, now_ms)) if self.paused else self
 
     def run_now(self, now_ms: int) -> tuple[Timetable, list[Decision]]:
-        """Start a manual run. If a run is active, the new one waits for its end."""
+        """Start a manual run. If a run is active, the new one waits for its end, unless another one waits already."""
         if self.running:
-            return replace(self, waiting_ms=now_ms), []
-        return _start(self, now_ms, 0)
+            return (self if self.waiting_ms else replace(self, waiting_ms=now_ms, waiting_manual=True)), []
+        return _start(self, now_ms, 0, manual=True)
 
 
 def _due(table: Timetable, plan: Schedule, moment: int) -> tuple[Timetable, list[Decision]]:
     if not table.running:
-        return _start(table, moment, 0)
+        return _start(table, moment, 0, manual=False)
     if plan.overlap is Overlap.SKIP:
         return table, [Skip(moment, moment, "the previous run has not ended")]
     decisions: list[Decision] = []
@@ -205,9 +208,11 @@ def _due(table: Timetable, plan: Schedule, moment: int) -> tuple[Timetable, list
         decisions.append(Skip(table.waiting_ms, table.waiting_ms, "a later one waits in its place"))
     elif plan.overlap is Overlap.CANCEL:
         decisions.append(CancelRunning("the next run is due"))
-    return replace(table, waiting_ms=moment), decisions
+    return replace(table, waiting_ms=moment, waiting_manual=False), decisions
 
 
-def _start(table: Timetable, moment: int, attempt: int) -> tuple[Timetable, list[Decision]]:
-    started = replace(table, moment_ms=moment, attempt=attempt, running=True, waiting_ms=0, retry_at_ms=0)
+def _start(table: Timetable, moment: int, attempt: int, *, manual: bool) -> tuple[Timetable, list[Decision]]:
+    started = replace(
+        table, moment_ms=moment, attempt=attempt, running=True, manual=manual, waiting_ms=0, retry_at_ms=0
+    )
     return started, [StartRun(moment, attempt)]

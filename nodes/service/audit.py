@@ -7,7 +7,7 @@ from nodes.service.requests import ClientCalls, Context, Proposals, Reads
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES
 from quiesce.rpc import response_limit
 from quiesce.rpc.access import CALLER
-from quiesce.text import DAY_MS, clock_ms
+from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
 
@@ -46,6 +46,7 @@ class AuditService(audit_pb2_grpc.AuditServicer):
         for entry in request.entries:
             entry.daemon = caller.name if caller is not None else ""
         # Nodes of different versions may have other limits. The limits in the command are the same for all replicas.
-        request.delete_before_ms, request.maximum = clock_ms() - AUDIT_DAYS * DAY_MS, AUDIT_ENTRIES
+        request.maximum = AUDIT_ENTRIES
+        request.delete_before_ms = max(0, self._proposals.calendar_ms() - AUDIT_DAYS * DAY_MS)
         await self._proposals.propose(timeout_s=timeout_s, append_audit_entries=request)
         return audit_pb2.AppendAuditEntriesResponse()

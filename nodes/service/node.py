@@ -162,9 +162,15 @@ class NodeService(node_pb2_grpc.NodeServicer):
         return node_pb2.UndrainResponse()
 
     async def Checkpoint(self, request: node_pb2.CheckpointRequest, context: Context) -> node_pb2.CheckpointPosition:
-        """Write a checkpoint command to the log, and return its log position."""
+        """Write a checkpoint command to the log, and return its log position with the calendar time."""
         timeout_s = self.calls.change(context, request)
-        return (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
+        taken_ms = self.proposals.calendar_ms()
+        applied = (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
+        # The outcome is shared with the state machine, so it must not change.
+        position = node_pb2.CheckpointPosition()
+        position.CopyFrom(applied)
+        position.time_ms = taken_ms
+        return position
 
     async def CheckRepository(
         self, request: node_pb2.CheckRepositoryRequest, context: Context

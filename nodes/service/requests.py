@@ -37,6 +37,7 @@ from quiesce.errors import (
     DamagedStore,
     DeadlineExceeded,
     DiskFailed,
+    LevelTooLow,
     NoLeader,
     NotAuthenticated,
     OutOfService,
@@ -409,6 +410,10 @@ class Proposals:
         self._clock = clock
         self._level = level
 
+    def calendar_ms(self) -> int:
+        """Return the Unix milliseconds that the clocks of a majority have reached. Unlike log time, it can go back."""
+        return self._consensus.agreed_ms() or clock_ms()
+
     def check_write(self) -> None:
         """Check that a write would be accepted now.
 
@@ -432,7 +437,12 @@ class Proposals:
         if growing and self.refusal is not None:
             self.check_write()
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
-        check_level(proposed, self._level())
+        try:
+            check_level(proposed, self._level())
+        except LevelTooLow:
+            # Only the leader's level counts. A node that joins has the first level until it has received the state.
+            self._consensus.check_takes()
+            raise
         if growing:
             self.growth += proposed.ByteSize()
         return succeeded(await self._consensus.propose(proposed, timeout_s=timeout_s))

@@ -392,7 +392,8 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         Raises:
             UnknownSnapshot: no snapshot has this id.
             SnapshotPinned: the snapshot is pinned, or is being read.
-            LastSnapshot: it is the last undamaged snapshot of its policy, and `force` is not set.
+            LastSnapshot: it is the last undamaged snapshot of its cluster or its policy, and `force` is not set.
+            NotAllowed: the deletion needs `force`, and the caller lacks the right `purge`.
         """
         request = arguments.message(
             snapshot_pb2.DeleteSnapshotRequest, repository=repository, snapshot_id=snapshot_id, force=force
@@ -411,7 +412,7 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         return (await self._call(lambda stub: stub.Pin, request, "pinning the snapshot", once=True)).snapshot_id
 
     async def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
-        """Remove the pins that `pin` has added to a snapshot, and return their number."""
+        """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`."""
         request = arguments.message(snapshot_pb2.UnpinSnapshotRequest, repository=repository, snapshot_id=snapshot_id)
         return (await self._call(lambda stub: stub.Unpin, request, "unpinning the snapshot", once=True)).pins
 

@@ -85,7 +85,7 @@ def _sweep(repository: Repository, due: set[str], now_ms: int) -> list[str]:
         raise
     removed: list[str] = []
     for name in sorted(free):
-        if sweeps.read(sweep) is None:
+        if not sweeps.exists(sweep):
             # Another process considered this sweep abandoned. Writers may use these names again.
             return removed
         objects.delete(name)

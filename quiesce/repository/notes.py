@@ -136,6 +136,14 @@ class Notes(Generic[Note]):
         except MalformedObject as error:
             raise DamagedObject(object=name, repository=self._objects.location, detail=error) from error
 
+    def exists(self, name: str) -> bool:
+        """Return whether a note is still there. This does not read it."""
+        try:
+            self._objects.size(name)
+        except FileNotFoundError:
+            return False
+        return True
+
     def remove(self, name: str) -> None:
         """Remove a note. It is no error if the note is already gone."""
         self._objects.delete(name)

@@ -22,7 +22,7 @@ from quiesce.errors import (
 )
 from quiesce.repository import notes, storage
 from quiesce.repository.notes import Noted, Pin
-from quiesce.repository.repository import Repository, first_missing
+from quiesce.repository.repository import Repository, first_missing, objects_of
 from quiesce.snapshot.manifest import Manifest, is_snapshot_id
 from quiesce.text import clock_ms
 
@@ -81,7 +81,7 @@ def _look(
     if not exists(repository, snapshot_id):
         return False
     check(_standing(repository, snapshot_id, pins))
-    if notes.removals(repository.objects).read(removal) is None:
+    if not notes.removals(repository.objects).exists(removal):
         # Another process considered this removal abandoned. The snapshot may have been pinned since.
         raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by="another process")
     return True
@@ -238,24 +238,36 @@ def held(
 
 
 def whole(repository: Repository, manifests: list[Manifest]) -> list[Manifest]:
-    """Return the snapshots whose objects all exist with the right lengths. Their contents are not read."""
-    sizes = repository.pack_sizes()
-    return [manifest for manifest in manifests if first_missing(repository, manifest, sizes) is None]
+    """Return the snapshots whose objects all exist with the right lengths, and are not known to be damaged."""
+    sizes, damaged = repository.pack_sizes(), notes.damaged(repository.objects)
+    return [
+        manifest
+        for manifest in manifests
+        if first_missing(repository, manifest, sizes) is None and damaged.isdisjoint(objects_of(manifest))
+    ]
 
 
 def keep_enough(repository: Repository, minimum: int = 1) -> Callable[[Standing], None]:
-    """Return a check that raises LastSnapshot if fewer than `minimum` snapshots of the policy would remain.
+    """Return a check that raises LastSnapshot if fewer than `minimum` snapshots could replace the removed one.
 
-    A snapshot counts only if it is undamaged and contains all databases of the removed one.
+    A replacement is undamaged, has all its databases, and is of the same cluster. If a policy made the removed
+    snapshot, only snapshots of that policy count. A damaged snapshot is protected too, because it may be repaired.
     """
 
     def check(standing: Standing) -> None:
         removed = standing.removed
-        if removed is None or not removed.policy or not whole(repository, [removed]):
+        if removed is None:
             return
-        mine = [m for m in standing.left if (m.cluster_id, m.policy) == (removed.cluster_id, removed.policy)]
-        left = len(whole(repository, [one for one in mine if one.holds_databases_of(removed)]))
+        replacements = [
+            manifest
+            for manifest in standing.left
+            if manifest.cluster_id == removed.cluster_id
+            and removed.policy in ("", manifest.policy)
+            and manifest.holds_databases_of(removed)
+        ]
+        left = len(whole(repository, replacements))
         if left < minimum:
-            raise LastSnapshot(snapshot_id=removed.snapshot_id, policy=removed.policy, left=left, wanted=minimum)
+            owner = f"policy {removed.policy}" if removed.policy else f"cluster {removed.cluster_id}"
+            raise LastSnapshot(snapshot_id=removed.snapshot_id, owner=owner, left=left, wanted=minimum)
 
     return check

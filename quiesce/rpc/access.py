@@ -63,8 +63,6 @@ from quiesce.v1.access_pb2 import (
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.record_pb2 import CombineRequest
-from quiesce.v1.retention_pb2 import CollectGarbageRequest
-from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Rights = frozenset[Right.ValueType]
@@ -137,7 +135,7 @@ class Caller:
         """Check what a request asks for, beyond the right to call its method.
 
         Raises:
-            NotAllowed: it is about a database that the caller may not use, or it needs a further right.
+            NotAllowed: it is about a database that the caller may not use, or the caller lacks the right.
         """
         if isinstance(request, CombineRequest):
             # Most parts are alike, and one check takes 4 µs.
@@ -146,8 +144,6 @@ class Caller:
                 self.check(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
             return
         self.require(needed)
-        if _purges(request):
-            self.require(RIGHT_PURGE)
         if needed in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
             for field in _fields(request.DESCRIPTOR, ("database", "name", "replaces")):
                 database = getattr(request, field)
@@ -159,18 +155,6 @@ class Caller:
 def _fields(kind: Descriptor, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return the fields with these names that a kind of message has. A search in each call would take 50 µs."""
     return tuple(name for name in names if name in kind.fields_by_name)
-
-
-def _purges(request: Message) -> bool:
-    if isinstance(request, DeleteSnapshotRequest):
-        return request.force
-    if isinstance(request, CollectGarbageRequest):
-        # Imported here, because only coordinators need it.
-        from quiesce.repository.garbage import GRACE_MS
-
-        # With a short grace period, callers could delete files that a running backup has just written.
-        return request.HasField("grace_ms") and request.grace_ms < GRACE_MS
-    return False
 
 
 def right_name(needed: Right.ValueType) -> str:
@@ -205,6 +189,13 @@ def check_caller(request: Message, needed: Right.ValueType) -> None:
     caller = CALLER.get()
     if caller is not None:
         caller.check(request, needed)
+
+
+def require_right(needed: Right.ValueType) -> None:
+    """Check that the caller of the current call has a right that its effect needs. Raises NotAllowed."""
+    caller = CALLER.get()
+    if caller is not None:
+        caller.require(needed)
 
 
 class Guard:

@@ -46,7 +46,7 @@ NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
 
 class ManifestPosition(msgspec.Struct, frozen=True):
-    """The log position of a snapshot. `time_ms` is the time in the log at this position, in Unix milliseconds."""
+    """The log position of a snapshot. `time_ms` is the calendar time of this position, in Unix milliseconds."""
 
     term: Count
     index: Count
@@ -129,6 +129,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     software: str = ""
     # The policy of the cluster `cluster_id` that started the backup; empty: a user started it.
     policy: Name = ""
+    # True if an operator started this run of the policy, and not its schedule.
+    manual_run: bool = False
     # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
     policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_POLICIES)] | None = None
     format: int = FORMAT_VERSION

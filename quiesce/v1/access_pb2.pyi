@@ -46,9 +46,9 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     RIGHT_RESTORE: _Right.ValueType  # 8
     """Restore a snapshot into new nodes."""
     RIGHT_RETENTION: _Right.ValueType  # 9
-    """Delete and unpin snapshots, and change policies."""
+    """Delete snapshots that are not protected, and change policies."""
     RIGHT_PURGE: _Right.ValueType  # 10
-    """Delete what retention keeps: the last snapshots, and files that a running backup may still need."""
+    """Remove pins, and delete the last snapshots and files that a running backup may still need."""
     RIGHT_MEMBERS: _Right.ValueType  # 11
     """Add, drain and remove nodes, and choose the leader."""
     RIGHT_USERS: _Right.ValueType  # 12
@@ -79,9 +79,9 @@ RIGHT_BACKUP: Right.ValueType  # 7
 RIGHT_RESTORE: Right.ValueType  # 8
 """Restore a snapshot into new nodes."""
 RIGHT_RETENTION: Right.ValueType  # 9
-"""Delete and unpin snapshots, and change policies."""
+"""Delete snapshots that are not protected, and change policies."""
 RIGHT_PURGE: Right.ValueType  # 10
-"""Delete what retention keeps: the last snapshots, and files that a running backup may still need."""
+"""Remove pins, and delete the last snapshots and files that a running backup may still need."""
 RIGHT_MEMBERS: Right.ValueType  # 11
 """Add, drain and remove nodes, and choose the leader."""
 RIGHT_USERS: Right.ValueType  # 12

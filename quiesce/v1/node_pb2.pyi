@@ -747,7 +747,7 @@ class CheckpointPosition(_message.Message):
     term: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
-    """Log time at this log position."""
+    """When the command was proposed, in Unix milliseconds on the clocks of a majority. Before version 0.3.0: log time."""
     epoch: _builtins.int
     def __init__(
         self,

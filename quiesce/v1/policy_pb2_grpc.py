@@ -131,7 +131,7 @@ class PoliciesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Run(self, request, context):
-        """Starts a backup now, or after the current one has ended.
+        """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

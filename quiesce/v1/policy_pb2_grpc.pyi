@@ -48,7 +48,7 @@ class PoliciesStub:
     Resume: _grpc.UnaryUnaryMultiCallable[_policy_pb2.ResumePolicyRequest, _policy_pb2.Policy]
     """Starts the schedule again. Backups that were due during the pause do not count as missed."""
     Run: _grpc.UnaryUnaryMultiCallable[_policy_pb2.RunPolicyRequest, _policy_pb2.Policy]
-    """Starts a backup now, or after the current one has ended."""
+    """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
     Delete: _grpc.UnaryUnaryMultiCallable[_policy_pb2.DeletePolicyRequest, _policy_pb2.DeletePolicyResponse]
     """Deletes the policy. Its snapshots stay, and a running backup continues."""
     ListNextRuns: _grpc.UnaryUnaryMultiCallable[_policy_pb2.ListNextRunsRequest, _policy_pb2.ListNextRunsResponse]
@@ -74,7 +74,7 @@ class PoliciesAsyncStub(PoliciesStub):
     Resume: _aio.UnaryUnaryMultiCallable[_policy_pb2.ResumePolicyRequest, _policy_pb2.Policy]  # type: ignore[assignment]
     """Starts the schedule again. Backups that were due during the pause do not count as missed."""
     Run: _aio.UnaryUnaryMultiCallable[_policy_pb2.RunPolicyRequest, _policy_pb2.Policy]  # type: ignore[assignment]
-    """Starts a backup now, or after the current one has ended."""
+    """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
     Delete: _aio.UnaryUnaryMultiCallable[_policy_pb2.DeletePolicyRequest, _policy_pb2.DeletePolicyResponse]  # type: ignore[assignment]
     """Deletes the policy. Its snapshots stay, and a running backup continues."""
     ListNextRuns: _aio.UnaryUnaryMultiCallable[_policy_pb2.ListNextRunsRequest, _policy_pb2.ListNextRunsResponse]  # type: ignore[assignment]
@@ -139,7 +139,7 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policy_pb2.RunPolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policy_pb2.Policy, _abc.Awaitable[_policy_pb2.Policy]]:
-        """Starts a backup now, or after the current one has ended."""
+        """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
 
     @_abc_1.abstractmethod
     def Delete(

@@ -32,7 +32,7 @@ class RetentionDecision(_message.Message):
     keep: _builtins.bool
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """All reasons for keeping it, or the reason for deleting it."""
+        """All reasons for keeping it, or for deleting it."""
 
     def __init__(
         self,
@@ -192,7 +192,9 @@ class CollectGarbageRequest(_message.Message):
     dry_run: _builtins.bool
     """Delete nothing, and report what would be deleted."""
     grace_ms: _builtins.int
-    """How long an object stays after the last snapshot that needs it. Not set: the coordinator's default."""
+    """How long an object stays after the last snapshot that needs it. Not set: the coordinator's default.
+    A shorter time than that needs RIGHT_PURGE, except in a dry run.
+    """
     def __init__(
         self,
         *,

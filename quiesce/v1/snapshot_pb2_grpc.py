@@ -123,7 +123,8 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes one snapshot. A pinned snapshot is refused. The last snapshot of a policy needs `force`.
+        """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
+        `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,7 +138,7 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Unpin(self, request, context):
-        """Removes the pins of a snapshot.
+        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

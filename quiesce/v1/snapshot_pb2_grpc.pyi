@@ -50,11 +50,13 @@ class SnapshotsStub:
     Restore: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
-    """Deletes one snapshot. A pinned snapshot is refused. The last snapshot of a policy needs `force`."""
+    """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
+    `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+    """
     Pin: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.PinSnapshotRequest, _snapshot_pb2.PinSnapshotResponse]
     """Keeps a snapshot until it is unpinned."""
     Unpin: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.UnpinSnapshotRequest, _snapshot_pb2.UnpinSnapshotResponse]
-    """Removes the pins of a snapshot."""
+    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ExplainSnapshotRequest, _snapshot_pb2.SnapshotExplanation]
     """Explains why a snapshot is kept or deleted."""
 
@@ -79,11 +81,13 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Restore: _aio.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
     Delete: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
-    """Deletes one snapshot. A pinned snapshot is refused. The last snapshot of a policy needs `force`."""
+    """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
+    `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+    """
     Pin: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.PinSnapshotRequest, _snapshot_pb2.PinSnapshotResponse]  # type: ignore[assignment]
     """Keeps a snapshot until it is unpinned."""
     Unpin: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.UnpinSnapshotRequest, _snapshot_pb2.UnpinSnapshotResponse]  # type: ignore[assignment]
-    """Removes the pins of a snapshot."""
+    """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ExplainSnapshotRequest, _snapshot_pb2.SnapshotExplanation]  # type: ignore[assignment]
     """Explains why a snapshot is kept or deleted."""
 
@@ -135,7 +139,9 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.DeleteSnapshotResponse, _abc.Awaitable[_snapshot_pb2.DeleteSnapshotResponse]]:
-        """Deletes one snapshot. A pinned snapshot is refused. The last snapshot of a policy needs `force`."""
+        """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
+        `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
+        """
 
     @_abc_1.abstractmethod
     def Pin(
@@ -151,7 +157,7 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.UnpinSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.UnpinSnapshotResponse, _abc.Awaitable[_snapshot_pb2.UnpinSnapshotResponse]]:
-        """Removes the pins of a snapshot."""
+        """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
 
     @_abc_1.abstractmethod
     def Explain(

@@ -778,6 +778,27 @@ self._seen = newest_list(repository.objects).number + 1
         changes={"one.snapshot_id not in going": "one.snapshot_id != snapshot_id"},
     ),
     Mutant(
+        "manual-runs-replace-scheduled-snapshots",
+        breaks="retention: a manual run after a mistake deletes the good snapshot of the day",
+        kill="pytest tests/unit/coordinator/retention/test_retention.py -k manual",
+        where="coordinator.retention.planning:_apply_rules",
+        changes={"if not snapshot.manual]": "]"},
+    ),
+    Mutant(
+        "retention-does-not-wait-for-copies",
+        breaks="retention: a snapshot is deleted before it is copied to the second site",
+        kill="pytest tests/unit/coordinator/retention/test_retention.py -k waits_for_a_copy",
+        where="coordinator.retention.planning:_decide",
+        changes={"keep = bool(targets) and": "keep = False and"},
+    ),
+    Mutant(
+        "force-needs-no-purge",
+        breaks="rights: an operator deletes the last snapshot",
+        kill="pytest tests/unit/coordinator/retention/test_purge.py -k last_snapshot",
+        where="coordinator.snapshots:SnapshotsService.Delete",
+        changes={"require_right(RIGHT_PURGE)": "pass"},
+    ),
+    Mutant(
         "packs-stay-for-a-few-pages",
         breaks="repositories: a pack stays for ever because of a few pages, so the repository grows to a multiple",
         kill="pytest tests/unit/nodes/worker/test_snapshot.py -k few_pages",

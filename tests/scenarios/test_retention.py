@@ -73,6 +73,7 @@ def test_rules_pins_and_what_is_left(cluster: Cluster, tmp_path: Path) -> None:
     explained = json.loads(command(cluster, "snapshots", "why", first, "--output", "json").output)
     assert any("before the change" in reason for reason in explained["reasons"])
     assert "last 2 of 2" in command(cluster, "snapshots", "why", kept[1]).output
+    assert open_repository(cluster.repository).read_manifest(first).manual_run
     shown = command(cluster, "policies", "show", "nightly").output
     assert shown.count("deleted: no rule keeps it") == 2
 

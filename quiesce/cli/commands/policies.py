@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import tzinfo
 from typing import Any
@@ -22,6 +23,7 @@ from quiesce.cli.options import (
     TIMEOUT_S,
     ChangingCommand,
     Decorated,
+    ParsedValue,
     RareOption,
     coordinator_option,
     yes_option,
@@ -30,7 +32,7 @@ from quiesce.cli.output import Output, pass_output
 from quiesce.cli.texts import properties
 from quiesce.client import BlockingPolicies
 from quiesce.facts import enum_value, fields
-from quiesce.text import ago_text, amount, exact_duration_text, one_line, time_text
+from quiesce.text import ago_text, amount, exact_duration_text, milliseconds, one_line, time_text
 from quiesce.v1 import policy_pb2
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
@@ -51,10 +53,21 @@ def command(ctx: click.Context, coordinator: str) -> None:
 PERIODS = ("hourly", "daily", "weekly", "monthly", "yearly")
 
 
+def _retention_ms(text: str) -> int:
+    """Parse the duration of `--keep-within`. Raises ValueError."""
+    if re.search(r"[0-9]\s*m(?![a-z])", text):
+        raise ValueError(
+            f"the unit `m` in `{text}` is ambiguous: it means months in restic, and minutes in other options. "
+            "Write days or minutes, for example 210d or 7min"
+        )
+    return milliseconds(text)
+
+
 def keep_options(function: Decorated) -> Decorated:
     """Add `--keep-last`, `--keep-daily` and so on, passed as `keep_last: int | None`, ..."""
     # Only one of the periods is listed, because the help must fit a screen.
     periods = "Keep the last snapshot of each of this many days. Also --keep-hourly, -weekly, -monthly and -yearly."
+    within = ParsedValue("duration", _retention_ms)
     options = [
         click.option("--keep-last", type=COUNT, help="Keep this many of the newest snapshots."),
         click.option("--keep-daily", type=COUNT, help=periods),
@@ -62,7 +75,7 @@ def keep_options(function: Decorated) -> Decorated:
             click.option(f"--keep-{period}ly", type=COUNT, cls=RareOption, help=f"The same for {period}s.")
             for period in ("hour", "week", "month", "year")
         ),
-        click.option("--keep-within", type=DURATION, help="Keep all younger snapshots, for example 48h."),
+        click.option("--keep-within", type=within, help="Keep all younger snapshots, for example 48h or 30d."),
         click.option(
             "--keep-at-least", type=COUNT, cls=RareOption, help="Keep at least this many snapshots.  [default: 1]"
         ),
@@ -357,6 +370,8 @@ def run(output: Output, name: str, coordinator: str) -> None:
     """Start a run now, or after the current one. `quiesce jobs` shows it.
 
     $ quiesce policies run nightly
+
+    For the retention rules, its snapshot never replaces a scheduled one.
     """
     with BlockingPolicies(coordinator, timeout_s=TIMEOUT_S) as policies:
         policy = policies.run(name)

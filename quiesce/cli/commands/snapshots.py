@@ -270,7 +270,7 @@ def _verify_there(coordinator: str, snapshot_id: str, repository: str, bar: Prog
 @click.option(
     "--force",
     is_flag=True,
-    help="Also delete the last complete snapshot of a policy, or one that cannot be read or has disappeared.",
+    help="Also delete the last complete snapshot, or one that cannot be read or has disappeared.",
 )
 @yes_option
 @source_options
@@ -348,6 +348,8 @@ def unpin_command(output: Output, snapshot_id: str, repository: str, coordinator
     """Remove the pins of a snapshot. Retention rules apply to it again. A running restore still keeps it.
 
     $ quiesce snapshots unpin 20261218T183000Z-3fa9c1
+
+    This needs the right `purge`, which only the role purger has.
     """
     _refuse_latest(snapshot_id)
     if (here := opened(repository)) is not None:

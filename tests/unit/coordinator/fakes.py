@@ -435,13 +435,20 @@ def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
 
 
-def make_keeper(cluster: FakeCluster, repository: str, clock: Callable[[], int]) -> Keeper:
+def make_keeper(
+    cluster: FakeCluster, repository: str, clock: Callable[[], int], cluster_clock: Callable[[], int] = lambda: 0
+) -> Keeper:
     """Return the retention of a coordinator whose default repository is `repository`."""
+
+    async def ask_nodes() -> int:
+        return cluster_clock()
+
     return Keeper(
         policies=PolicyStore(cluster),
         cluster_id=lambda: "fake",
         threads=BackgroundThreads(),
         clock=clock,
+        cluster_clock=ask_nodes,
         locate=lambda name: name or repository,
         default=repository,
         grace_ms=DAY_MS,

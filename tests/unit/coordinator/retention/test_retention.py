@@ -15,7 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.retention.keeper import DAY_MS, SnapshotOwner, StillPromised, carry_out
+from coordinator.copies import copied
+from coordinator.retention.keeper import DAY_MS, OtherSites, SnapshotOwner, StillPromised, carry_out
 from coordinator.retention.planning import Kept, plan
 from coordinator.schedule.policies import BackupPolicy, CopyState, PolicyRuns, Rules, RunKind, Spec
 from coordinator.schedule.scheduler import PolicyStore
@@ -24,6 +25,7 @@ from coordinator.snapshots import RETENTION_SERVICE, RetentionService
 from quiesce import errors
 from quiesce.client import Retention, Snapshots
 from quiesce.errors import InvalidRequest
+from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.repository import open_repository
 from quiesce.repository.removal import held
 from quiesce.rpc import open_server
@@ -43,7 +45,9 @@ class Coordinator:
         self.time_ms = START
         self.repository = repository
         self.policies = PolicyStore(cluster)
-        self.keeper = make_keeper(cluster, repository, lambda: self.time_ms)
+        # 0: the nodes do not report their clocks.
+        self.cluster_time_ms = 0
+        self.keeper = make_keeper(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
         self.snapshots: Snapshots
 
     def snapshot(
@@ -55,7 +59,10 @@ class Coordinator:
         repository: str = "",
         *,
         complete: bool = True,
+        manual_run: bool = False,
     ) -> None:
+        """Publish a snapshot. The clock moves to its time."""
+        self.time_ms = max(self.time_ms, at_ms)
         made = decode_manifest(draft(repository or self.repository, snapshot_id, 2, 5))
         at = ManifestPosition(1, at_ms // 1_000, at_ms, 5)
         open_repository(repository or self.repository).publish_manifest(
@@ -66,6 +73,7 @@ class Coordinator:
                 started_ms=at_ms,
                 cluster_id=cluster_id,
                 complete=complete,
+                manual_run=manual_run,
             )
         )
 
@@ -141,8 +149,8 @@ async def test_each_repository_of_a_policy_is_seen_to_also_where_another_fails(
     second = new_repository(tmp_path / "off-site")
     spec = Spec("nightly", every_ms=HOUR, retention=Rules(last=1), repositories=("", "/nowhere", second, "/new"))
     # Nothing was copied to the last one yet, so nothing is missing there.
-    copied = (CopyState("/nowhere", "far2"), CopyState(second, "far2"))
-    await coordinator.policies.add(replace(BackupPolicy.new(spec, START), copies=copied))
+    states = (CopyState("/nowhere", "far2", START), CopyState(second, "far2", START), CopyState("/new", "", START))
+    await coordinator.policies.add(replace(BackupPolicy.new(spec, START), copies=states))
     for number in range(3):
         coordinator.snapshot(f"near{number}", START + number * HOUR)
         coordinator.snapshot(f"far{number}", START + number * HOUR, repository=second)
@@ -151,6 +159,67 @@ async def test_each_repository_of_a_policy_is_seen_to_also_where_another_fails(
     assert coordinator.snapshot_ids() == ["near2"]
     assert [one.snapshot_id for one in open_repository(second).list_snapshots()] == ["far2"]
     assert not (await coordinator.policies.find("nightly")).value.retained_ms, "it is tried again"
+
+
+async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordinator, Retention]) -> None:
+    coordinator, client = running
+    await coordinator.add(last=1, daily=14)
+    coordinator.snapshot("good", START + HOUR)
+    coordinator.snapshot("after-the-mistake", START + 2 * HOUR, manual_run=True)
+    assert not (await client.apply("nightly")).removed
+
+
+async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
+    """Add a policy that keeps one snapshot, and has copied `s0` of `s0` to `s2`. Return the address of the copies."""
+    offsite = new_repository(directory / "offsite")
+    spec = Spec("nightly", every_ms=HOUR, retention=Rules(last=1), repositories=("", offsite))
+    state = CopyState(offsite, "s0", START // 1_000)
+    await coordinator.policies.add(replace(BackupPolicy.new(spec, START), copies=(state,)))
+    for number in range(3):
+        coordinator.snapshot(f"s{number}", START + number * HOUR)
+    coordinator.snapshot("s0", START, repository=offsite)
+    return offsite
+
+
+async def test_retention_waits_for_a_copy(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+    coordinator, client = running
+    offsite = await add_second_site(coordinator, tmp_path)
+    assert (await client.apply("nightly")).removed == ["s0"]
+    assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).decision.reasons[0]
+    done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
+    await coordinator.policies.change("nightly", lambda policy: copied(policy, done, 2))
+    await coordinator.keeper.look()
+    assert coordinator.snapshot_ids() == ["s2"]
+
+
+async def test_the_wait_for_a_copy_ends(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+    coordinator, client = running
+    await add_second_site(coordinator, tmp_path)
+    coordinator.time_ms = START + HOUR + COPY_WAIT_DAYS * DAY_MS - 1
+    assert (await client.apply("nightly")).removed == ["s0"]
+    coordinator.time_ms += 1
+    assert (await client.apply("nightly")).removed == ["s1"]
+    assert "was not complete after 7 days" in (await coordinator.events())[-1]
+
+
+async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+    coordinator, client = running
+    offsite = await add_second_site(coordinator, tmp_path)
+    coordinator.snapshot("s2", START + 2 * HOUR, repository=offsite)
+    await coordinator.snapshots.pin("s0", "before the mistake")
+    assert not (await client.apply("nightly")).removed
+    await coordinator.snapshots.unpin("s0")
+    await client.apply("nightly")
+    assert open_repository(offsite).snapshot_ids() == {"s2"}
+
+
+async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple[Coordinator, Retention]) -> None:
+    coordinator, client = running
+    await coordinator.add(within_ms=2 * HOUR)
+    for number in range(3):
+        coordinator.snapshot(f"s{number}", START + number * HOUR)
+    coordinator.cluster_time_ms, coordinator.time_ms = START + 2 * HOUR, START + 400 * DAY_MS
+    assert (await client.apply("nightly")).removed == ["s0"]
 
 
 async def test_deleting_by_hand(running: tuple[Coordinator, Retention]) -> None:
@@ -197,7 +266,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, R
         assert await coordinator.snapshots.unpin("s0") == 0
         with pytest.raises(errors.SnapshotPinned):
             await coordinator.snapshots.delete("s0", force=True)
-    await coordinator.snapshots.delete("s0")
+    await coordinator.snapshots.delete("s0", force=True)
 
 
 async def test_a_damaged_snapshot_counts_for_nothing(running: tuple[Coordinator, Retention]) -> None:
@@ -230,7 +299,7 @@ async def test_what_has_become_promised_since_the_plan_stays(running: tuple[Coor
     await coordinator.snapshots.delete("new")
     owner = SnapshotOwner("fake", "nightly", Rules(last=1))
     with pytest.raises(StillPromised, match="last 1 of 1"):
-        carry_out(open_repository(coordinator.repository), owner, "old", START)
+        carry_out(open_repository(coordinator.repository), owner, OtherSites(), "old", START)
     assert coordinator.snapshot_ids() == ["old"]
 
 
@@ -290,7 +359,7 @@ async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Reten
 async def test_garbage_waits_for_its_time(running: tuple[Coordinator, Retention]) -> None:
     coordinator, client = running
     coordinator.snapshot("s0", START, policy="")
-    await coordinator.snapshots.delete("s0")
+    await coordinator.snapshots.delete("s0", force=True)
     found = await client.collect(dry_run=True)
     assert (found.removed, found.waiting) == (0, 1)
     assert (await client.collect()).waiting == 1
@@ -335,7 +404,7 @@ def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
     ]
     assert kept(snapshots, Rules(last=1)) == {"4", "2", "1"}
     # Those of all replace those of one.
-    assert kept([Kept("new", NOW + HOUR), *snapshots], Rules(last=1)) == {"new"}
+    assert kept([Kept("new", NOW + 1), *snapshots], Rules(last=1)) == {"new"}
     verified = [*snapshots[:4], Kept("0", NOW - 4 * HOUR, verified_ms=1)]
     assert kept(verified, Rules(last=1)) == {"4", "2", "1", "0"}
 
@@ -354,7 +423,7 @@ def test_periods_go_by_the_clock_of_the_zone():
 
 def test_weeks_are_those_of_the_iso_calendar():
     # A Sunday, and the Monday after it, around a new year.
-    sunday = int(datetime(2027, 1, 3, 1, tzinfo=ZoneInfo("UTC")).timestamp() * 1000)
+    sunday = int(datetime(2021, 1, 3, 1, tzinfo=ZoneInfo("UTC")).timestamp() * 1000)
     snapshots = [Kept("friday", sunday - 2 * DAY), Kept("sunday", sunday), Kept("monday", sunday + DAY)]
     assert kept(snapshots, Rules(weekly=5)) == {"sunday", "monday"}
 
@@ -368,6 +437,27 @@ def test_the_hour_that_comes_twice_is_two_hours():
 def test_everything_within_a_time_stays_and_what_is_from_the_future_too():
     snapshots = [Kept("future", NOW + DAY), *every(HOUR, 10)]
     assert kept(snapshots, Rules(within_ms=3 * HOUR)) == {"future", "0", "1", "2"}
+
+
+def test_a_snapshot_from_the_future_stays_and_replaces_none():
+    snapshots = [Kept("future", NOW + 400 * DAY), *every(DAY, 3)]
+    assert kept(snapshots, Rules(last=1)) == kept(snapshots, Rules(daily=1)) == {"future", "0"}
+
+
+def test_the_last_snapshot_of_the_log_stays_if_the_clocks_were_behind():
+    snapshots = [
+        Kept("newest", NOW - 400 * DAY, log_index=9),
+        Kept("b", NOW, log_index=8),
+        Kept("a", NOW - DAY, log_index=7),
+    ]
+    assert kept(snapshots, Rules(last=1)) == kept(snapshots, Rules(within_ms=HOUR)) == {"newest", "b"}
+
+
+def test_manual_runs_stay_until_the_next_scheduled_backup():
+    snapshots = [Kept("good", NOW - 2 * HOUR, manual=True), Kept("bad", NOW - HOUR, manual=True)]
+    assert kept(snapshots, Rules(daily=14)) == {"good", "bad"}
+    assert kept([*snapshots, Kept("scheduled", NOW)], Rules(daily=14)) == {"scheduled"}
+    assert kept(snapshots, Rules(last=1)) == {"bad"}
 
 
 def test_a_pin_keeps_and_says_why():
@@ -417,10 +507,18 @@ rules = st.builds(
 moments = st.lists(st.integers(NOW - 900 * DAY, NOW), max_size=60, unique=True)
 
 
+@given(moments, moments, rules)
+def test_manual_runs_change_no_decision_about_scheduled_snapshots(scheduled_at, manual_at, promised):
+    scheduled = [Kept(f"s{n}", moment, verified_ms=n % 3) for n, moment in enumerate(scheduled_at)]
+    manual = [Kept(f"m{n}", moment, verified_ms=n % 3, manual=True) for n, moment in enumerate(manual_at)]
+    stay = kept([*scheduled, *manual], promised)
+    assert {snapshot_id for snapshot_id in stay if snapshot_id.startswith("s")} == kept(scheduled, promised)
+
+
 @given(moments, rules, st.data())
 def test_removing_what_may_go_changes_no_other_decision(at, promised, data):
     """So a crash between two removals leaves what the plan wanted, and the plan made anew agrees."""
-    snapshots = [Kept(str(n), moment) for n, moment in enumerate(at)]
+    snapshots = [Kept(str(n), moment, manual=n % 3 == 0) for n, moment in enumerate(at)]
     before = kept(snapshots, promised)
     gone = (
         data.draw(st.sets(st.sampled_from(sorted({one.snapshot_id for one in snapshots} - before))))

@@ -241,10 +241,21 @@ def test_a_clock_that_was_far_ahead_for_a_while_does_not_silence_the_policy():
 
 def test_a_run_asked_for_by_hand_starts_at_once_or_after_the_one_under_way():
     table, decisions = Timetable(0).run_now(5)
+    assert table.manual
     assert decisions == [StartRun(5)]
     table, decisions = table.run_now(6)
     assert decisions == []
     assert table.ended(HOURLY, 7, succeeded=True)[1] == [StartRun(6)]
+    assert table.ended(HOURLY, 7, succeeded=True)[0].manual
+
+
+def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None:
+    table = Timetable(0).run_now(5)[0].ended(HOURLY, 6, failed=True)[0]
+    table = table.tick(HOURLY, table.retry_at_ms)[0]
+    assert (table.running, table.manual) == (True, True)
+    waiting = Schedule("hourly", HOURLY.timing, overlap=Overlap.WAIT)
+    table = table.tick(waiting, HOUR)[0].run_now(HOUR + 1)[0].ended(waiting, HOUR + 2, succeeded=True)[0]
+    assert (table.running, table.manual) == (True, False)
 
 
 @settings(max_examples=examples(200), deadline=None)

@@ -21,7 +21,7 @@ from quiesce.errors import (
 )
 from quiesce.repository import Repository, notes, open_repository, storage, verify_snapshot
 from quiesce.repository.garbage import ABANDONED_MS, WRITER_MS, Writing, collect
-from quiesce.repository.removal import HOLD_MS, keep_enough, pin, remove_snapshot, unpin
+from quiesce.repository.removal import HOLD_MS, Standing, keep_enough, pin, remove_snapshot, unpin
 from quiesce.repository.repository import first_missing, objects_of, publish
 from quiesce.snapshot import ManifestPosition
 from quiesce.throttle import Throttle
@@ -66,6 +66,11 @@ def small_store() -> MemoryStore:
     for page in range(2):
         store.put(1, 3, page * PAGE_POSITIONS, b'{"n":0}')
     return store
+
+
+def keep_policy_snapshot(repository: Repository) -> Callable[[Standing], None]:
+    """Return the check of an operator who forces the deletion of manual snapshots, so that all packs can be garbage."""
+    return lambda standing: keep_enough(repository)(standing) if standing.removed and standing.removed.policy else None
 
 
 class World:
@@ -117,7 +122,7 @@ class World:
         for snapshot_id in sorted(self.seen):
             self.asked_to_go.add(snapshot_id)
             with contextlib.suppress(SnapshotPinned, LastSnapshot):
-                remove_snapshot(self.repository, snapshot_id, keep_enough(self.repository), now_ms=self.now)
+                remove_snapshot(self.repository, snapshot_id, keep_policy_snapshot(self.repository), now_ms=self.now)
         collect(self.repository, self.now)
         self.time_goes_by(25)
 
@@ -157,7 +162,7 @@ class World:
         self.asked_to_go.add(snapshot_id)
 
         def work(repository: Repository) -> None:
-            remove_snapshot(repository, snapshot_id, keep_enough(repository), now_ms=self.now)
+            remove_snapshot(repository, snapshot_id, keep_policy_snapshot(repository), now_ms=self.now)
 
         self.start(f"remover of {snapshot_id}", work, SnapshotPinned, LastSnapshot, SnapshotBeingRemoved)
 

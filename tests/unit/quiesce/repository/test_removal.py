@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from quiesce.errors import DamagedObject
 from quiesce.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce.repository.garbage import GRACE_MS, GarbageList, GarbageObject, collect, next_list, removable, unreferenced
-from quiesce.repository.removal import keep_enough, live_pins, pin, pin_reasons, remove_snapshot, unpin
+from quiesce.repository.removal import live_pins, pin, pin_reasons, remove_snapshot, unpin
 from quiesce.repository.repository import objects_of
 from tests.sampling import examples
 from tests.unit.nodes.worker.snapshots import take, world
 from tests.unit.quiesce.repository.conftest import replace
 from tests.unit.quiesce.repository.stepped_actors import Actor
-from tests.unit.quiesce.repository.stepped_world import HOUR, World
+from tests.unit.quiesce.repository.stepped_world import HOUR, World, keep_policy_snapshot
 
 names = st.sets(st.sampled_from("abcdef"))
 NOW = 1_795_000_000_000
@@ -200,7 +200,7 @@ def up_to(actor: Actor, operation: str) -> None:
 
 def remove(world: World, snapshot_id: str) -> None:
     world.asked_to_go.add(snapshot_id)
-    remove_snapshot(world.repository, snapshot_id, keep_enough(world.repository), now_ms=world.now)
+    remove_snapshot(world.repository, snapshot_id, keep_policy_snapshot(world.repository), now_ms=world.now)
 
 
 def collector(world: World) -> Actor:

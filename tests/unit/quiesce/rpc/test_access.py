@@ -37,8 +37,6 @@ from quiesce.v1.access_pb2 import (
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
 from quiesce.v1.database_pb2 import DropDatabaseRequest, PublishDatabaseRequest
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest, WriteRequest
-from quiesce.v1.retention_pb2 import CollectGarbageRequest
-from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest
 from scripts.generate_rights import methods
 
 
@@ -88,16 +86,6 @@ def test_each_part_of_a_combined_call_needs_its_own_right() -> None:
         mixed.parts.add().get.database = database
     with pytest.raises(NotAllowed, match="other"):
         reader.check(mixed, RIGHT_READ)
-
-
-@pytest.mark.parametrize(
-    "request_", [DeleteSnapshotRequest(force=True), CollectGarbageRequest(grace_ms=0)], ids=["force", "no grace"]
-)
-def test_protected_files_need_a_right_of_their_own(request_: DeleteSnapshotRequest | CollectGarbageRequest) -> None:
-    operator = Caller("operator", ALL - {RIGHT_PURGE})
-    operator.check(type(request_)(), RIGHT_RETENTION)
-    with pytest.raises(NotAllowed, match="purge"):
-        operator.check(request_, RIGHT_RETENTION)
 
 
 @pytest.fixture
