@@ -782,14 +782,14 @@ self._seen = newest_list(repository.objects).number + 1
         breaks="retention: a manual run after a mistake deletes the good snapshot of the day",
         kill="pytest tests/unit/coordinator/retention/test_retention.py -k manual",
         where="coordinator.retention.planning:_apply_rules",
-        changes={"if not snapshot.manual]": "]"},
+        changes={"not snapshot.manual": "True"},
     ),
     Mutant(
         "retention-does-not-wait-for-copies",
         breaks="retention: a snapshot is deleted before it is copied to the second site",
         kill="pytest tests/unit/coordinator/retention/test_retention.py -k waits_for_a_copy",
         where="coordinator.retention.planning:_decide",
-        changes={"keep = bool(targets) and": "keep = False and"},
+        changes={"bool(targets)": "False"},
     ),
     Mutant(
         "force-needs-no-purge",

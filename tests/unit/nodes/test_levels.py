@@ -11,7 +11,7 @@ from nodes.levels import next_level
 from nodes.service.requests import Proposals
 from nodes.store import metadata
 from nodes.store.metadata import STORE_FORMAT
-from quiesce.errors import LevelTooLow, NodeBelowLevel, UpgradeRequired
+from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from tests.paths import ROOT
@@ -96,8 +96,14 @@ def test_version_0_1_0_refuses_the_store_after_the_level_has_risen(tmp_path: Pat
 class Log:
     """The consensus of a leader."""
 
+    leads = True
+
     def __init__(self) -> None:
         self.proposed: list[Command] = []
+
+    def check_takes(self) -> None:
+        if not self.leads:
+            raise NotLeader(node_id=4, leader_address="node-1:7101")
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
         self.proposed.append(command)
@@ -135,3 +141,11 @@ def test_the_list_of_versions_begins_with_this_one() -> None:
     latest = re.search(r"^## (\S+) .*\n\nCluster level (\d+)\.$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert latest is not None
     assert latest.groups() == (version, str(levels.LEVEL))
+
+
+async def test_a_node_that_joins_names_the_leader_and_not_its_own_level() -> None:
+    log = Log()
+    log.leads = False
+    proposals = Proposals(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+    with pytest.raises(NotLeader):
+        await proposals.propose(timeout_s=1, append_audit_entries={})
