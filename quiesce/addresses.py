@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 
 from quiesce.errors import InvalidConfiguration
+from quiesce.unicode import is_printable, strip_spaces
 
 INTERNAL_OFFSET = 10_000
 _MAX_PORT = 65_535
@@ -25,9 +26,9 @@ def parse_address(key: str, text: str) -> str:
     Raises:
         InvalidConfiguration: the address is malformed. The error names `key`.
     """
-    host, colon, port = text.strip().rpartition(":")
+    host, colon, port = strip_spaces(text).rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
-    if not colon or not host or (":" in host and not bracketed) or not host.isprintable() or set(host) & _NOT_IN_HOSTS:
+    if not colon or not host or (":" in host and not bracketed) or not is_printable(host) or set(host) & _NOT_IN_HOSTS:
         raise InvalidConfiguration(detail=f"{key}: `{text}` is not host:port")
     return f"{host}:{_port(key, text, port)}"
 
@@ -38,7 +39,7 @@ def parse_node_address(key: str, text: str) -> str:
     Raises:
         InvalidConfiguration: the address is malformed, or its internal port must be given. The error names `key`.
     """
-    outer, at, internal = text.strip().partition("@")
+    outer, at, internal = strip_spaces(text).partition("@")
     address = parse_address(key, outer)
     port = int(address.rpartition(":")[2])
     default = port + INTERNAL_OFFSET
@@ -103,7 +104,7 @@ def parse_node_id(key: str, value: object) -> int:
     Raises:
         InvalidConfiguration: the id is malformed. The error names `key`.
     """
-    text = str(value).strip()
+    text = strip_spaces(str(value))
     if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= MAX_NODE_ID:
         raise InvalidConfiguration(detail=f"{key}: `{value}` is not a node id; a node id is a whole number from 1")
     return int(text)

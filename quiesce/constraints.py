@@ -15,9 +15,10 @@ from quiesce._native import Pattern
 from quiesce.errors import ConstraintViolated
 from quiesce.indexing import FLOATS, NOT_FINITE
 from quiesce.patterns import compile_pattern
+from quiesce.unicode import ascii_digits, digit_class, short_repr, space_class, strip_spaces, upper_case
 from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
 
-_RID = re.compile(r"#-?\d+:-?\d+")
+_RID = re.compile(r"#-?[0-9]+:-?[0-9]+")
 _BITS = {"BYTE": 8, "SHORT": 16, "INTEGER": 32, "LONG": 64}
 _NUMBERS = frozenset((*_BITS, "FLOAT", "DOUBLE", "DECIMAL"))
 _DATES = frozenset(("DATE", "DATETIME"))
@@ -26,8 +27,14 @@ _MAPS = frozenset(("EMBEDDED", "EMBEDDEDMAP", "LINKMAP"))
 _STRINGS = frozenset(("STRING", "BINARY", "CUSTOM"))
 PROPERTY_TYPES = frozenset((*_NUMBERS, *_DATES, *_LISTS, *_MAPS, *_STRINGS, "BOOLEAN", "LINK", "TRANSIENT", "ANY"))
 
-# OrientDB's default formats for dates in text.
-_DATE_FORMATS = ("%Y-%m-%d %H:%M:%S:%f", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d")
+# OrientDB's default formats for dates in text: `2026-12-31`, `2026-12-31 23:59:59` and `2026-12-31 23:59:59:999`.
+# This is what `strptime` accepts in Python 3.11. Other versions accept more.
+_DATE = re.compile(
+    "({digit}{{4}})-(1[0-2]|0?[1-9])-(3[01]|[12]{digit}|[0 ]?[1-9])"
+    "(?:{space}+(2[0-3]|[01]?{digit}):([0-5]?{digit}):([0-5]?{digit})(?::([0-9]{{1,6}}))?)?".format(
+        digit=digit_class(), space=space_class()
+    )
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +78,7 @@ def bound_problem(declared: PropertyDefinition, before: PropertyDefinition | Non
         return before is None or (before.type, getattr(before, which)) != (declared.type, getattr(declared, which))
 
     for which in ("min", "max"):
-        if is_new(which) and _bound(declared.type.upper(), getattr(declared, which)) is None:
+        if is_new(which) and _bound(upper_case(declared.type), getattr(declared, which)) is None:
             return f"{which} `{getattr(declared, which)}` is not a bound for type {declared.type}"
     if is_new("regexp"):
         try:
@@ -148,7 +155,7 @@ def _type_problem(type_name: str, value: Any) -> str | None:
     elif type_name in _MAPS:
         fits = isinstance(value, dict)
     elif type_name == "LINK":
-        fits = isinstance(value, str) and _RID.fullmatch(value) is not None
+        fits = isinstance(value, str) and _RID.fullmatch(ascii_digits(value)) is not None
     else:
         fits = True
     return None if fits else f"is not of type {type_name}"
@@ -175,25 +182,31 @@ def _bound(type_name: str, text: str) -> Decimal | None:
         millis = _millis(text)
         if millis is not None:
             return Decimal(millis)
+    number = ascii_digits(strip_spaces(text))
+    if not number.isascii():
+        return None
     try:
-        bound = Decimal(text)
+        bound = Decimal(number)
     except InvalidOperation:
         return None
     return bound if bound.is_finite() else None
 
 
 def _millis(text: str) -> int | None:
-    for form in _DATE_FORMATS:
-        try:
-            moment = dt.datetime.strptime(text, form).replace(tzinfo=dt.UTC)
-        except ValueError:
-            continue
-        return round(moment.timestamp() * 1000)
-    return None
+    match = _DATE.fullmatch(text)
+    if match is None:
+        return None
+    *parts, fraction = match.groups("0")
+    year, month, day, hour, minute, second = (int(ascii_digits(part)) for part in parts)
+    try:
+        moment = dt.datetime(year, month, day, hour, minute, second, int(fraction.ljust(6, "0")), dt.UTC)
+    except ValueError:
+        return None
+    return round(moment.timestamp() * 1000)
 
 
 def _compile(class_name: str, declared: PropertyDefinition) -> Constraint:
-    type_name = declared.type.upper()
+    type_name = upper_case(declared.type)
     pattern = None
     if declared.HasField("regexp"):
         try:
@@ -220,5 +233,7 @@ def _demands_nothing(check: Constraint) -> bool:
 
 
 def _shown(value: Any) -> str:
-    text = repr(value) if isinstance(value, str) else str(value)
+    if isinstance(value, str | list | dict):
+        return short_repr(value, 60)
+    text = str(value)
     return text if len(text) <= 60 else text[:59] + "…"

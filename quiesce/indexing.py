@@ -10,7 +10,6 @@ another key of the same index. The record id at the end of a non-unique entry do
 from __future__ import annotations
 
 import base64
-import binascii
 import itertools
 import json
 import math
@@ -25,6 +24,7 @@ from msgspec import UNSET
 
 from quiesce.errors import IndexNotBuilt, IndexNotMaintained, InvalidDocument, from_reason
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.unicode import ascii_digits, fold_case, lower_case, short_repr, upper_case
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PropertyDefinition
 
 
@@ -80,14 +80,14 @@ def check_usable(index: IndexDefinition) -> None:
 
 def plan_index(database: int, index: IndexDefinition) -> IndexPlan:
     """Prepare an index definition for computing entries."""
-    takes_over = index.type.upper().startswith("DICTIONARY")
-    fields = tuple(KeyField(one.key_type, one.collate.lower() == "ci") for one in index.fields)
+    takes_over = upper_case(index.type).startswith("DICTIONARY")
+    fields = tuple(KeyField(one.key_type, lower_case(one.collate) == "ci") for one in index.fields)
     by_value = len(fields) == 1 and index.fields[0].by <= IndexField.BY_VALUE
     return IndexPlan(
         id=index.id,
         name=index.name,
         prefix=_PREFIX.pack(database, index.id),
-        unique=takes_over or index.type.upper().startswith("UNIQUE"),
+        unique=takes_over or upper_case(index.type).startswith("UNIQUE"),
         takes_over=takes_over,
         names=tuple(one.name for one in index.fields),
         fields=fields,
@@ -144,7 +144,9 @@ _F64 = struct.Struct(">d")
 _LINK = struct.Struct(">HQ")
 _SIGN = 1 << 63
 _ALL = (1 << 64) - 1
-_RID = re.compile(r"#(\d{1,5}):(\d{1,19})")
+_RID = re.compile(r"#([0-9]{1,5}):([0-9]{1,19})")
+# Versions of Python differ in the padding that they accept. As in 3.11, any padding may follow a complete group.
+_BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=|(?<=.)=*+)?")
 # Longer keys would slow down every comparison. OrientDB has about the same limit.
 MAX_KEY_BYTES = 16_384
 _MAX_EXPONENT = 1 << 40
@@ -262,6 +264,8 @@ def key_text(fields: Sequence[KeyField], key: bytes) -> str:
 
 
 def _shown(value: Any) -> str:
+    if isinstance(value, list | dict):
+        return short_repr(value, 60)
     # The quotes make an empty text visible.
     text = json.dumps(value, ensure_ascii=False) if isinstance(value, str) else str(value)
     return text if len(text) <= 60 else text[:59] + "…"
@@ -326,7 +330,7 @@ def _text(field: KeyField, value: Any) -> bytes:
         else:
             raise UnfitKey(f"{_shown(value)} is not a string")
     if field.case_insensitive:
-        value = value.casefold()
+        value = fold_case(value)
     return _terminated(value.encode())
 
 
@@ -335,7 +339,7 @@ def _terminated(raw: bytes) -> bytes:
 
 
 def _link(value: Any) -> bytes:
-    found = _RID.fullmatch(value) if isinstance(value, str) else None
+    found = _RID.fullmatch(ascii_digits(value)) if isinstance(value, str) else None
     if found is None:
         raise UnfitKey(f"{_shown(value)} is not a record id")
     cluster, position = int(found[1]), int(found[2])
@@ -345,12 +349,10 @@ def _link(value: Any) -> bytes:
 
 
 def _binary(value: Any) -> bytes:
-    try:
-        if not isinstance(value, str):
-            raise UnfitKey(f"{_shown(value)} is not base64")
-        return base64.b64decode(value, validate=True)
-    except (binascii.Error, ValueError) as error:
-        raise UnfitKey(f"{_shown(value)} is not base64") from error
+    if not isinstance(value, str) or _BASE64.fullmatch(value) is None:
+        raise UnfitKey(f"{_shown(value)} is not base64")
+    digits = value.rstrip("=")
+    return base64.b64decode(digits + "=" * (-len(digits) % 4))
 
 
 def _any(field: KeyField, value: Any) -> bytes:
@@ -473,7 +475,7 @@ _LINKS = frozenset(("LINKLIST", "LINKSET", "LINKBAG", "LINKMAP"))
 
 def complete(part: IndexField, declared: PropertyDefinition | None) -> None:
     """Set the missing parts of the definition: how the field is indexed, its key type, and its collation."""
-    kind = declared.type.upper() if declared else ""
+    kind = upper_case(declared.type) if declared else ""
     if part.by == IndexField.BY_UNSPECIFIED:
         part.by = IndexField.BY_VALUE
         if kind in _COLLECTIONS:
@@ -486,7 +488,7 @@ def complete(part: IndexField, declared: PropertyDefinition | None) -> None:
             part.key_type = "STRING"
         elif part.by == IndexField.BY_ITEM and declared:
             part.key_type = "LINK" if kind in _LINKS else declared.linked_type
-    part.key_type = part.key_type.upper()
+    part.key_type = upper_case(part.key_type)
     if part.key_type not in KEY_TYPES:
         part.key_type = "ANY"
     if not part.collate:

@@ -15,6 +15,7 @@ from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchem
 from quiesce.indexing import complete, is_updated
 from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
 from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
+from quiesce.unicode import is_printable, lower_case, strip_spaces, upper_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,
     AlterClass,
@@ -120,7 +121,7 @@ class _Changing:
     def __init__(self, result: SchemaResult) -> None:
         self.result = result
         self.message = result.message
-        self.clusters = {cluster.name.lower(): cluster.id for cluster in self.message.clusters}
+        self.clusters = {lower_case(cluster.name): cluster.id for cluster in self.message.clusters}
         self.ids = set(self.clusters.values())
         self.indexes = {index.name for index in self.message.indexes}
         # Record clusters that an import is filling.
@@ -129,7 +130,7 @@ class _Changing:
         self.properties: dict[str, set[str]] = {}
         # Class names by record cluster id.
         self.owners = {number: owner.name for owner in self.message.classes for number in owner.cluster_ids}
-        self.classes = {definition.name.lower(): definition for definition in self.message.classes}
+        self.classes = {lower_case(definition.name): definition for definition in self.message.classes}
         # The definitions come from an export. Some may have features that this store keeps but does not support.
         self.importing = self.message.state == DatabaseState.DATABASE_STATE_IMPORTING
 
@@ -146,10 +147,10 @@ class _Changing:
 
     def create_cluster(self, cluster: RecordCluster) -> None:
         name = self._name("cluster", cluster.name)
-        if name.lower() in self.clusters:
+        if lower_case(name) in self.clusters:
             raise self.refuse(f"record cluster `{name}` already exists")
         # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
-        given = cluster.id > 0 or name.lower() == "internal"
+        given = cluster.id > 0 or lower_case(name) == "internal"
         # An import into an existing database must not reuse an id: old links would lead to the new records.
         used = cluster.importing and cluster.id < self.result.next_cluster
         number = cluster.id if given and not used else self._next_cluster()
@@ -160,7 +161,7 @@ class _Changing:
         self.message.clusters.add(id=number, name=name, importing=cluster.importing)
         if cluster.importing:
             self.filling.add(number)
-        self.clusters[name.lower()] = number
+        self.clusters[lower_case(name)] = number
         self.ids.add(number)
         self.result.created_clusters.append(number)
         self.result.next_cluster = max(self.result.next_cluster, number + 1)
@@ -174,7 +175,9 @@ class _Changing:
         raise self.refuse(f"it already has {MAX_CLUSTER_ID + 1} record clusters, the maximum")
 
     def _cluster(self, name: str) -> RecordCluster:
-        found = next((cluster for cluster in self.message.clusters if cluster.name.lower() == name.lower()), None)
+        found = next(
+            (cluster for cluster in self.message.clusters if lower_case(cluster.name) == lower_case(name)), None
+        )
         if found is None:
             raise self.refuse(f"there is no record cluster `{name}`")
         return found
@@ -227,7 +230,7 @@ class _Changing:
 
     def _remove_cluster(self, number: int) -> None:
         at = next(i for i, cluster in enumerate(self.message.clusters) if cluster.id == number)
-        del self.clusters[self.message.clusters[at].name.lower()]
+        del self.clusters[lower_case(self.message.clusters[at].name)]
         del self.message.clusters[at]
         self.ids.discard(number)
         self.filling.discard(number)
@@ -241,7 +244,7 @@ class _Changing:
 
     def create_class(self, given: ClassDefinition) -> None:
         name = self._name("class", given.name)
-        if name.lower() in self.classes:
+        if lower_case(name) in self.classes:
             raise self.refuse(f"class `{name}` already exists")
         definition = ClassDefinition()
         definition.CopyFrom(given)
@@ -259,11 +262,11 @@ class _Changing:
         added.CopyFrom(definition)
         for item in declared:
             self._add_property(added, item)
-        self.classes[name.lower()] = added
+        self.classes[lower_case(name)] = added
         self.owners.update(dict.fromkeys(added.cluster_ids, added.name))
 
     def _cluster_for(self, class_name: str) -> int:
-        base = name = class_name.lower()
+        base = name = lower_case(class_name)
         number = 0
         while name in self.clusters:
             number += 1
@@ -295,7 +298,9 @@ class _Changing:
 
     def drop_class(self, name: str) -> None:
         definition = self._class(name)
-        below = [c.name for c in self.message.classes if definition.name.lower() in map(str.lower, c.super_classes)]
+        below = [
+            c.name for c in self.message.classes if lower_case(definition.name) in map(lower_case, c.super_classes)
+        ]
         if below:
             raise self.refuse(f"class `{definition.name}` has sub-classes: {', '.join(below)}; drop those first")
         for index in [index.name for index in self.message.indexes if index.class_name == definition.name]:
@@ -304,7 +309,7 @@ class _Changing:
             self._remove_cluster(number)
         self.properties.pop(definition.name, None)
         self.message.classes.remove(definition)
-        self.classes = {found.name.lower(): found for found in self.message.classes}
+        self.classes = {lower_case(found.name): found for found in self.message.classes}
 
     # --- properties
 
@@ -320,7 +325,7 @@ class _Changing:
             names = self.properties[definition.name] = {found.name for found in definition.properties}
         if name in names:
             raise self.refuse(f"class `{definition.name}` already has a property `{name}`")
-        if given.type.upper() not in PROPERTY_TYPES:
+        if upper_case(given.type) not in PROPERTY_TYPES:
             raise self.refuse(f"property `{name}`: there is no type `{given.type}`")
         # The bounds of an import may have a form that only OrientDB supports. They are kept for exports and not
         # checked.
@@ -357,8 +362,8 @@ class _Changing:
         index = IndexDefinition()
         index.CopyFrom(given)
         index.ClearField("build")
-        base = index.type.upper().removesuffix("_HASH_INDEX")
-        lucene = index.algorithm.upper() == "LUCENE"
+        base = upper_case(index.type).removesuffix("_HASH_INDEX")
+        lucene = upper_case(index.algorithm) == "LUCENE"
         index.maintained = base in _MAINTAINED and bool(index.class_name) and bool(index.fields) and not lucene
         if index.class_name:
             index.class_name = self._class(index.class_name).name
@@ -375,7 +380,7 @@ class _Changing:
 
     def _declared(self, class_name: str, name: str) -> PropertyDefinition | None:
         seen: set[str] = set()
-        level = [class_name.lower()]
+        level = [lower_case(class_name)]
         while level:
             current = level.pop(0)
             definition = self.classes.get(current)
@@ -385,7 +390,7 @@ class _Changing:
             for declared in definition.properties:
                 if declared.name == name:
                     return declared
-            level.extend(map(str.lower, definition.super_classes))
+            level.extend(map(lower_case, definition.super_classes))
         return None
 
     def drop_index(self, name: str) -> None:
@@ -426,20 +431,20 @@ class _Changing:
         next(found for found in definition.properties if found.name == given.name).CopyFrom(given)
 
     def alter_cluster(self, change: AlterRecordCluster) -> None:
-        number = self.clusters.get(change.name.lower())
+        number = self.clusters.get(lower_case(change.name))
         if number is None:
             raise self.refuse(f"there is no record cluster `{change.name}`")
         name = self._name("cluster", change.new_name)
-        if not ENGINE_CLUSTERS.isdisjoint((change.name.lower(), name.lower())):
+        if not ENGINE_CLUSTERS.isdisjoint((lower_case(change.name), lower_case(name))):
             # Otherwise exports would miss records from now on, or OrientDB's engine would find records that are not its
             # own.
             raise self.refuse(
                 f"record cluster `{change.name}` cannot be renamed to `{name}`: OrientDB's engine uses this name"
             )
-        if self.clusters.get(name.lower(), number) != number:
+        if self.clusters.get(lower_case(name), number) != number:
             raise self.refuse(f"record cluster `{name}` already exists")
-        del self.clusters[change.name.lower()]
-        self.clusters[name.lower()] = number
+        del self.clusters[lower_case(change.name)]
+        self.clusters[lower_case(name)] = number
         next(found for found in self.message.clusters if found.id == number).name = name
 
     # --- other changes
@@ -466,13 +471,13 @@ class _Changing:
         self.message.indexes.sort(key=lambda found: found.name)
 
     def _class(self, name: str) -> ClassDefinition:
-        found = self.classes.get(name.lower())
+        found = self.classes.get(lower_case(name))
         if found is None:
             raise UnknownClass(class_name=name, database=self.message.name)
         return found
 
     def _name(self, what: str, name: str) -> str:
-        if not name or len(name.encode()) > _NAME_BYTES or name != name.strip() or not name.isprintable():
+        if not name or len(name.encode()) > _NAME_BYTES or name != strip_spaces(name) or not is_printable(name):
             raise self.refuse(f"`{name}` is not a valid name for a {what}")
         return name
 
@@ -494,7 +499,7 @@ def property_problem(database: Database, definition: ClassDefinition, given: Pro
     found = next((declared for declared in definition.properties if declared.name == given.name), None)
     if found is None:
         return f"class `{definition.name}` has no property `{given.name}`"
-    if given.type.upper() not in PROPERTY_TYPES:
+    if upper_case(given.type) not in PROPERTY_TYPES:
         return f"property `{given.name}`: there is no type `{given.type}`"
     problem = bound_problem(given, found)
     if problem:
@@ -505,7 +510,7 @@ def property_problem(database: Database, definition: ClassDefinition, given: Pro
         index.name
         for index in database.indexes
         if is_updated(index)
-        and index.class_name.lower() in below
+        and lower_case(index.class_name) in below
         and any(part.name == given.name for part in index.fields)
     ]
     if changed and used:
@@ -515,7 +520,7 @@ def property_problem(database: Database, definition: ClassDefinition, given: Pro
 
 
 def _or_default(value: str) -> str:
-    return value.upper() or "DEFAULT"
+    return upper_case(value) or "DEFAULT"
 
 
 def _family(database: Database, name: str) -> set[str]:
@@ -523,9 +528,9 @@ def _family(database: Database, name: str) -> set[str]:
     below: dict[str, list[str]] = {}
     for definition in database.classes:
         for parent in definition.super_classes:
-            below.setdefault(parent.lower(), []).append(definition.name.lower())
-    found = {name.lower()}
-    following = [name.lower()]
+            below.setdefault(lower_case(parent), []).append(lower_case(definition.name))
+    found = {lower_case(name)}
+    following = [lower_case(name)]
     while following:
         new = [one for one in below.get(following.pop(), ()) if one not in found]
         found.update(new)
@@ -543,7 +548,7 @@ def super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
     """
     for definition in classes.values():
         for i, parent in enumerate(definition.super_classes):
-            found = classes.get(parent.lower())
+            found = classes.get(lower_case(parent))
             if found is None:
                 return f"class `{definition.name}` names the super-class `{parent}`, which does not exist"
             definition.super_classes[i] = found.name
@@ -564,7 +569,7 @@ def _inheritance_problem(classes: Mapping[str, ClassDefinition], name: str, abov
         current, leaving = stack.pop()
         if current in above:
             continue
-        parents = {parent.lower() for parent in classes[current].super_classes}
+        parents = {lower_case(parent) for parent in classes[current].super_classes}
         if leaving:
             found = parents.union(*(above[parent] for parent in parents))
             if len(found) > MAX_SUPER_CLASSES:

@@ -28,6 +28,7 @@ from quiesce.errors import (
 from quiesce.indexing import MAX_ENTRIES, MAX_ENTRIES_BYTES, IndexPlan, min_size
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEXED_AT_ONCE, RECORD_BYTES, counted_operations
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.unicode import lower_case
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.record_pb2 import Operation, RecordKind, WriteRequest
 
@@ -77,7 +78,7 @@ def builds_in_steps(request: database_pb2.AlterSchemaRequest, view: StoreView) -
         UnknownDatabase: there is no database with that name.
     """
     created = Counter(
-        change.create_index.class_name.lower() for change in request.changes if change.HasField("create_index")
+        lower_case(change.create_index.class_name) for change in request.changes if change.HasField("create_index")
     )
     if not created or any(change.HasField("publish_cluster") for change in request.changes):
         return False

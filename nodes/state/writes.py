@@ -34,6 +34,7 @@ from quiesce.errors import (
 from quiesce.indexing import IndexPlan, entries_of, plan_index
 from quiesce.records.body import class_of
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION
+from quiesce.unicode import lower_case
 from quiesce.v1.record_pb2 import (
     Create,
     Delete,
@@ -298,7 +299,7 @@ class _Writer:
     def _misplaced(
         self, class_name: str | None, plan: ClassPlan | None, cluster: int, where: str
     ) -> InvalidDocument | UnknownClass:
-        if class_name is not None and class_name.lower() not in self.schema.classes:
+        if class_name is not None and lower_case(class_name) not in self.schema.classes:
             return UnknownClass(class_name=class_name, database=self.schema.name)
         owner = "no class" if plan is None else f"class `{plan.name}`"
         given = "it has no @class" if class_name is None else f"its @class is {class_name}"
@@ -350,7 +351,7 @@ def _same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
     """Return whether a record with this @class fits a record cluster with this plan. Both may be None."""
     if class_name is None or plan is None:
         return class_name is None and plan is None
-    return class_name == plan.name or class_name.lower() == plan.name.lower()
+    return class_name == plan.name or lower_case(class_name) == lower_case(plan.name)
 
 
 def records_of(database: int, fill: Fill) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:

@@ -14,6 +14,7 @@ from quiesce.indexing import IndexPlan, check_usable, is_updated, plan_index
 from quiesce.records.body import Reader, reader
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.schema_changes import definition_size
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, IndexField, RecordCluster
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
@@ -56,7 +57,7 @@ class DatabaseSchema:
     @cached_property
     def classes(self) -> dict[str, ClassDefinition]:
         """Classes by lower-case name."""
-        return {definition.name.lower(): definition for definition in self.message.classes}
+        return {lower_case(definition.name): definition for definition in self.message.classes}
 
     @cached_property
     def owners(self) -> dict[int, ClassDefinition]:
@@ -66,7 +67,7 @@ class DatabaseSchema:
     @cached_property
     def engine_clusters(self) -> frozenset[int]:
         """The record clusters that OrientDB's engine uses. No export or import includes their records."""
-        return frozenset(one.id for one in self.message.clusters if one.name.lower() in ENGINE_CLUSTERS)
+        return frozenset(one.id for one in self.message.clusters if lower_case(one.name) in ENGINE_CLUSTERS)
 
     @cached_property
     def indexes(self) -> dict[str, IndexDefinition]:
@@ -91,7 +92,7 @@ class DatabaseSchema:
         below: dict[str, list[str]] = {}
         for definition in self.message.classes:
             for parent in definition.super_classes:
-                below.setdefault(parent.lower(), []).append(definition.name.lower())
+                below.setdefault(lower_case(parent), []).append(lower_case(definition.name))
         return below
 
     def definition(self, class_name: str) -> ClassDefinition:
@@ -100,7 +101,7 @@ class DatabaseSchema:
         Raises:
             UnknownClass: there is no class with that name.
         """
-        found = self.classes.get(class_name.lower())
+        found = self.classes.get(lower_case(class_name))
         if found is None:
             raise UnknownClass(class_name=class_name, database=self.name)
         return found
@@ -130,7 +131,7 @@ class DatabaseSchema:
             UnknownClass: there is no class with that name.
         """
         found: set[str] = set()
-        level = [self.definition(class_name).name.lower()]
+        level = [lower_case(self.definition(class_name).name)]
         while level:
             found.update(level)
             level = [below for name in level for below in self.subclasses.get(name, ()) if below not in found]
@@ -219,11 +220,11 @@ class DatabaseSchema:
 
     def _make_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
         definition = lineage[0]
-        names = {ancestor.name.lower() for ancestor in lineage}
+        names = {lower_case(ancestor.name) for ancestor in lineage}
         indexes = tuple(
             plan_index(self.id, index)
             for index in sorted(self.message.indexes, key=lambda index: index.id)
-            if is_updated(index) and index.class_name.lower() in names
+            if is_updated(index) and lower_case(index.class_name) in names
         )
         constraints = () if self.importing else compile_constraints(lineage)
         wanted = [name for index in indexes for name in index.names] + [check.name for check in constraints]

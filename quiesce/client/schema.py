@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from quiesce.records import arguments
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
     CreateProperty,
@@ -72,10 +73,10 @@ def create_index(class_name: str, fields: Sequence[str], name: str, *, unique: b
 
 def is_applied(change: SchemaChange, database: Database) -> bool:
     """Return whether a database has what a change creates. A class may have more properties than the change."""
-    classes = {definition.name.lower(): definition for definition in database.classes}
+    classes = {lower_case(definition.name): definition for definition in database.classes}
     if change.HasField("create_class"):
         wanted = change.create_class
-        found = classes.get(wanted.name.lower())
+        found = classes.get(lower_case(wanted.name))
         return (
             found is not None
             and found.abstract == wanted.abstract
@@ -83,13 +84,13 @@ def is_applied(change: SchemaChange, database: Database) -> bool:
             and all(_has_property(found, declared) for declared in wanted.properties)
         )
     if change.HasField("create_property"):
-        found = classes.get(change.create_property.class_name.lower())
+        found = classes.get(lower_case(change.create_property.class_name))
         return found is not None and _has_property(found, change.create_property.property)
     index = change.create_index
     return any(
         known.name == index.name
         and known.type == index.type
-        and known.class_name.lower() == index.class_name.lower()
+        and lower_case(known.class_name) == lower_case(index.class_name)
         and [part.name for part in known.fields] == [part.name for part in index.fields]
         for known in database.indexes
     )
@@ -102,11 +103,11 @@ def _property(name: str, type_: str) -> PropertyDefinition:
 
 def _has_property(definition: ClassDefinition, wanted: PropertyDefinition) -> bool:
     def parts(declared: PropertyDefinition) -> tuple[object, ...]:
-        linked_class = declared.linked_class.lower()
+        linked_class = lower_case(declared.linked_class)
         return declared.name, declared.type.upper(), linked_class, declared.mandatory, declared.not_null
 
     return any(parts(found) == parts(wanted) for found in definition.properties)
 
 
 def _lower(names: Sequence[str]) -> list[str]:
-    return [name.lower() for name in names]
+    return [lower_case(name) for name in names]

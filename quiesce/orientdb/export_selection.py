@@ -20,6 +20,7 @@ from quiesce.errors import UnknownClass, UnknownRecordCluster
 from quiesce.orientdb.json_text import json_string
 from quiesce.orientdb.options import EngineVersion, ExportOptions
 from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
     Database,
@@ -51,8 +52,8 @@ def select_for_export(database: Database, options: ExportOptions) -> ExportSelec
     Raises:
         UnknownClass, UnknownRecordCluster: an option names a class or record cluster that does not exist.
     """
-    classes = {one.name.lower(): one for one in database.classes}
-    owners = {cluster: one.name.lower() for one in database.classes for cluster in one.cluster_ids}
+    classes = {lower_case(one.name): one for one in database.classes}
+    owners = {cluster: lower_case(one.name) for one in database.classes for cluster in one.cluster_ids}
     _check_names(database, options, classes)
     if options.security is False:
         classes = _without_security(classes)
@@ -63,15 +64,15 @@ def select_for_export(database: Database, options: ExportOptions) -> ExportSelec
         owner = owners.get(one.id)
         if (
             owner in security
-            or one.name.lower() in ENGINE_CLUSTERS
+            or lower_case(one.name) in ENGINE_CLUSTERS
             or (
-                _wants_cluster(one.name.lower(), options)
+                _wants_cluster(lower_case(one.name), options)
                 and (owner in with_records or (owner is None and options.include_classes is None))
             )
         ):
             record_clusters.add(one.id)
     kept = _closure(with_records | (security & classes.keys()), classes)
-    definitions = tuple(one for one in database.classes if one.name.lower() in kept)
+    definitions = tuple(one for one in database.classes if lower_case(one.name) in kept)
     owned = {cluster for one in definitions for cluster in one.cluster_ids}
     # Always keep the record clusters of the security classes. Every OrientDB database has them: a filler with the same
     # id and another name would conflict with them.
@@ -83,7 +84,7 @@ def select_for_export(database: Database, options: ExportOptions) -> ExportSelec
         indexes=tuple(
             one
             for one in database.indexes
-            if not one.HasField("build") and (not one.class_name or one.class_name.lower() in kept)
+            if not one.HasField("build") and (not one.class_name or lower_case(one.class_name) in kept)
         ),
     )
 
@@ -92,7 +93,7 @@ def _check_names(database: Database, options: ExportOptions, classes: Mapping[st
     for name in sorted((options.include_classes or frozenset()) | options.exclude_classes):
         if name not in classes:
             raise UnknownClass(class_name=name, database=database.name)
-    known = {one.name.lower() for one in database.clusters}
+    known = {lower_case(one.name) for one in database.clusters}
     for name in sorted((options.include_clusters or frozenset()) | options.exclude_clusters):
         if name not in known:
             raise UnknownRecordCluster(cluster=name, database=database.name)
@@ -124,8 +125,8 @@ def _closure(names: Iterable[str], classes: Mapping[str, ClassDefinition]) -> se
         if one is None or name in found:
             continue
         found.add(name)
-        waiting += [other.lower() for other in one.super_classes]
-        waiting += [prop.linked_class.lower() for prop in one.properties if prop.linked_class]
+        waiting += [lower_case(other) for other in one.super_classes]
+        waiting += [lower_case(prop.linked_class) for prop in one.properties if prop.linked_class]
     return found
 
 
@@ -150,7 +151,7 @@ class SecuredDatabase:
 
 def has_security(database: Database) -> bool:
     """Whether the database has the class of roles."""
-    return any(one.name.lower() == "orole" for one in database.classes)
+    return any(lower_case(one.name) == "orole" for one in database.classes)
 
 
 def with_security(database: Database, engine: EngineVersion, password: str | None) -> SecuredDatabase:
@@ -162,7 +163,7 @@ def with_security(database: Database, engine: EngineVersion, password: str | Non
     names = [*(["OSecurityPolicy"] if policies else []), "ORole", "OUser"]
     ids = {name: first + place for place, name in enumerate(names)}
     counts = {"OSecurityPolicy": 1, "ORole": 1, "OUser": int(password is not None)}
-    grown.clusters.extend(RecordCluster(id=ids[name], name=name.lower(), records=counts[name]) for name in names)
+    grown.clusters.extend(RecordCluster(id=ids[name], name=lower_case(name), records=counts[name]) for name in names)
     grown.classes.append(ClassDefinition(name="OIdentity", abstract=True))
     if policies:
         properties = [_name(), PropertyDefinition(name="active", type="BOOLEAN")]

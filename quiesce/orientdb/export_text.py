@@ -29,6 +29,7 @@ from quiesce.orientdb.links import LinkWalk, property_types
 from quiesce.orientdb.options import OWN_CLUSTERS, EngineVersion, ExportOptions
 from quiesce.orientdb.sections import ExportedIndex, index_document, parse_indexes
 from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
 
@@ -37,7 +38,7 @@ _RID = re.compile(r"#(\d+):(\d+)")
 
 def new_ids(clusters: Iterable[RecordCluster], engine: EngineVersion) -> dict[int, int]:
     """Return the record clusters that need another id in an export for this engine: old id to new id."""
-    named = {one.name.lower(): one.id for one in clusters}
+    named = {lower_case(one.name): one.id for one in clusters}
     fixed = OWN_CLUSTERS | dict(engine.fixed_clusters)
     moved = {named[name]: target for name, target in fixed.items() if name in named}
     # Other record clusters that have one of the fixed ids get an id that became free, or a new one after the last.
@@ -146,7 +147,7 @@ class ExportLayout:
         return {name: records for name, records in missing.items() if records > 0}
 
     def _users(self) -> set[int]:
-        kept = (one for one in self.selection.classes if one.name.lower() == "ouser")
+        kept = (one for one in self.selection.classes if lower_case(one.name) == "ouser")
         return {cluster for one in kept for cluster in one.cluster_ids}
 
     @property
@@ -202,7 +203,7 @@ class ExportLayout:
         return clusters
 
     def _clusters_of_engine(self) -> list[RecordCluster]:
-        return [one for one in self._database.clusters if one.name.lower() in ENGINE_CLUSTERS]
+        return [one for one in self._database.clusters if lower_case(one.name) in ENGINE_CLUSTERS]
 
     def _fills_default(self) -> bool:
         given = {one.id for one in self._clusters}
@@ -261,8 +262,8 @@ class ExportLayout:
 
     def _taken_short_names(self) -> frozenset[str]:
         """Return the short names that are also class names. OrientDB's import fails on the class with such a name."""
-        names = {one.name.lower() for one in self.selection.classes}
-        return frozenset(one.short_name for one in self.selection.classes if one.short_name.lower() in names)
+        names = {lower_case(one.name) for one in self.selection.classes}
+        return frozenset(one.short_name for one in self.selection.classes if lower_case(one.short_name) in names)
 
     def _changed_texts(self) -> dict[str, dict[str, str]]:
         """Return the default values and patterns that the file contains in a changed form, by `Class.property`."""
@@ -285,7 +286,7 @@ class ExportLayout:
         return schema | {"classes": [_class(one, unknown, self.ids, taken) for one in classes]}
 
     def _indexes(self) -> Iterator[Any]:
-        classes = {one.name.lower(): one for one in self.selection.classes}
+        classes = {lower_case(one.name): one for one in self.selection.classes}
         clusters = {one.id: one for one in self._database.clusters}
         kept = msgspec.json.decode(self._database.preserved.get("indexes", b"{}"), type=dict[str, msgspec.Raw])
         algorithms = dict(self._options.engine.algorithms)
@@ -389,7 +390,7 @@ def _still(index: IndexDefinition, was: ExportedIndex) -> bool:
             # The store completes old definitions that do not set these.
             one.collate = one.collate or now.collate
             one.key_type = now.key_type if now.key_type == "ANY" else one.key_type
-    return bool(before == index) and was.definition.class_name.lower() == index.class_name.lower()
+    return bool(before == index) and lower_case(was.definition.class_name) == lower_case(index.class_name)
 
 
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT

@@ -22,6 +22,7 @@ from quiesce.orientdb.record_text import ExportedRecord, NotARecord
 from quiesce.orientdb.sections import lineage
 from quiesce.orientdb.survey import SkippedRecord
 from quiesce.records.body import Reader, class_of, reader
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
 
@@ -86,12 +87,12 @@ def indexes_by_cluster(
     classes: Iterable[ClassDefinition], indexes: Iterable[IndexDefinition]
 ) -> dict[int, ClusterIndexes]:
     """Return the indexes of each record cluster by its id. Record clusters without indexes are left out."""
-    named = {one.name.lower(): one for one in classes}
+    named = {lower_case(one.name): one for one in classes}
     maintained = [(one, plan_index(0, _completed(one, named))) for one in indexes if one.maintained]
     found: dict[int, ClusterIndexes] = {}
     for definition in named.values():
-        names = {one.name.lower() for one in lineage(definition.name, named)}
-        plans = tuple(plan for one, plan in maintained if one.class_name.lower() in names)
+        names = {lower_case(one.name) for one in lineage(definition.name, named)}
+        plans = tuple(plan for one, plan in maintained if lower_case(one.class_name) in names)
         if plans:
             fields = list(dict.fromkeys(name for plan in plans for name in plan.names))
             keys = ClusterIndexes(plans, reader(fields), {name: place for place, name in enumerate(fields)})

@@ -24,6 +24,7 @@ from quiesce.orientdb.sections import ExportedIndex, same_index, with_clusters
 from quiesce.orientdb.survey import ExportSurvey
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.schema_changes import change_schema, check_size, new_database
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
     Database,
@@ -114,7 +115,7 @@ class ImportPlan:
 
     def preserved(self) -> dict[str, bytes]:
         """Return the sections that Quiesce only stores, as JSON by name, with the new ids."""
-        classes = {one.name.lower(): one for one in self.found.schema.classes}
+        classes = {lower_case(one.name): one for one in self.found.schema.classes}
         clusters = {one.id: one for one in self.found.clusters}
         kept = {
             one.definition.name: msgspec.Raw(self._index_text(one))
@@ -229,7 +230,9 @@ def new_database_map(found: ExportSurvey, options: ImportOptions) -> RidMap:
     if options.preserve_cluster_ids:
         return RidMap(found.rids, {one.id: one.id for one in found.clusters}, dense=not options.preserve_rids)
     # OrientDB's own record clusters keep their ids. Otherwise, OrientDB could not import an export of this database.
-    clusters = {one.id: OWN_CLUSTERS[one.name.lower()] for one in found.clusters if one.name.lower() in OWN_CLUSTERS}
+    clusters = {
+        one.id: OWN_CLUSTERS[lower_case(one.name)] for one in found.clusters if lower_case(one.name) in OWN_CLUSTERS
+    }
     others = sorted(one.id for one in found.clusters if one.id not in clusters)
     clusters |= {old: number for number, old in enumerate(others, len(OWN_CLUSTERS))}
     return RidMap(found.rids, clusters, dense=not options.preserve_rids)

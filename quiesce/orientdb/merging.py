@@ -30,6 +30,7 @@ from quiesce.orientdb.record_text import ExportedRecord
 from quiesce.orientdb.sections import with_clusters
 from quiesce.orientdb.survey import ExportSurvey
 from quiesce.schema_changes import change_schema, check_size
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,
     ClassDefinition,
@@ -65,7 +66,7 @@ class DatabaseMerge:
         self._found = found
         self._options = options
         self._target = target
-        self._classes = {one.name.lower(): one for one in target.classes}
+        self._classes = {lower_case(one.name): one for one in target.classes}
         self._indexes = {one.name: one for one in target.indexes}
         self._highest = max((one.id for one in target.clusters), default=-1)
         # The names of all record clusters to create, by their ids in the file. Placeholders are those without records.
@@ -88,7 +89,7 @@ class DatabaseMerge:
         conflicts: list[str] = []
         other: list[str] = []
         for one in self._found.schema.classes:
-            there = self._classes.get(one.name.lower())
+            there = self._classes.get(lower_case(one.name))
             if there is not None:
                 self._compare_class(one, there, conflicts, other)
         for index in (one.definition for one in self._found.indexes):
@@ -110,7 +111,7 @@ class DatabaseMerge:
             conflicts.append(f"class {there.name} is abstract there, and the file has {records} records of it")
         if one.name in self._found.undefined_classes:
             return
-        if sorted(map(str.lower, one.super_classes)) != sorted(map(str.lower, there.super_classes)):
+        if sorted(map(lower_case, one.super_classes)) != sorted(map(lower_case, there.super_classes)):
             other.append(f"the super-classes of {there.name}")
         known = {prop.name: prop for prop in there.properties}
         for prop in one.properties:
@@ -127,7 +128,7 @@ class DatabaseMerge:
         """Return the indexes that the file's records will be in, by the file's cluster id."""
         classes = {name: with_clusters(one, []) for name, one in self._classes.items()}
         for one in self._found.schema.classes:
-            classes[one.name.lower()] = with_clusters(self._classes.get(one.name.lower(), one), one.cluster_ids)
+            classes[lower_case(one.name)] = with_clusters(self._classes.get(lower_case(one.name), one), one.cluster_ids)
         return indexes_by_cluster(classes.values(), [*self._target.indexes, *self._new_indexes()])
 
     def unique_indexes(self) -> frozenset[str]:
@@ -140,7 +141,7 @@ class DatabaseMerge:
         return [one.definition for one in self._found.indexes if one.definition.name not in self._indexes]
 
     def _new_classes(self) -> list[ClassDefinition]:
-        return [one for one in self._found.schema.classes if one.name.lower() not in self._classes]
+        return [one for one in self._found.schema.classes if lower_case(one.name) not in self._classes]
 
     def _needed(self) -> list[RecordCluster]:
         """Return the record clusters of the file to create: each one that has records or belongs to a new class."""
@@ -176,15 +177,15 @@ class DatabaseMerge:
         Record clusters that only dangling links name are created as placeholders. They reserve an id, and are dropped
         at the end.
         """
-        taken = {one.name.lower() for one in self._target.clusters}
+        taken = {lower_case(one.name) for one in self._target.clusters}
         clusters = []
 
         def add(name: str, wish: int) -> str:
             free, number = name, 0
-            while free.lower() in taken:
+            while lower_case(free) in taken:
                 number += 1
                 free = f"{name}_{number}"
-            taken.add(free.lower())
+            taken.add(lower_case(free))
             clusters.append(RecordCluster(name=free, id=wish, importing=True))
             return free
 
@@ -269,10 +270,10 @@ class DatabaseMerge:
         owners = {cluster: one for one in self._found.schema.classes for cluster in one.cluster_ids}
         for cluster, name in self._names.items():
             owner = owners.get(cluster)
-            if owner is not None and owner.name.lower() in self._classes and name not in self._placeholders:
+            if owner is not None and lower_case(owner.name) in self._classes and name not in self._placeholders:
                 changes.append(SchemaChange(add_cluster=AddRecordCluster(class_name=owner.name, cluster=name)))
         for one in self._found.schema.classes:
-            there = self._classes.get(one.name.lower())
+            there = self._classes.get(lower_case(one.name))
             known = {prop.name for prop in there.properties} if there is not None else set()
             if there is not None:
                 changes += [
@@ -289,7 +290,7 @@ class DatabaseMerge:
         ]
 
     def _mapping_changes(self) -> list[SchemaChange]:
-        if MAPPING_CLASS.lower() in self._classes:
+        if lower_case(MAPPING_CLASS) in self._classes:
             changes = [SchemaChange(add_cluster=AddRecordCluster(class_name=MAPPING_CLASS, cluster=self._mapping))]
         else:
             changes = [SchemaChange(create_class=mapping_class(self._made[self._mapping]))]
@@ -325,7 +326,7 @@ class DatabaseMerge:
 
 def _essence(index: IndexDefinition) -> tuple[object, ...]:
     kind = index.type.upper().removesuffix("_HASH_INDEX")
-    return kind, index.class_name.lower(), tuple((field.name, field.by) for field in index.fields)
+    return kind, lower_case(index.class_name), tuple((field.name, field.by) for field in index.fields)
 
 
 def _list(text: bytes) -> list[msgspec.Raw]:

@@ -13,15 +13,16 @@ from enum import StrEnum
 from typing import Any, Final, TypeVar
 
 from quiesce.errors import InvalidOption
+from quiesce.unicode import lower_case
 
 _TRUTH = {"true": True, "false": False}
 
 
 def truth(text: str) -> bool:
     """Read `true` or `false`. Raises ValueError."""
-    if text.lower() not in _TRUTH:
+    if lower_case(text) not in _TRUTH:
         raise ValueError(f"`{text}` is neither true nor false")
-    return _TRUTH[text.lower()]
+    return _TRUTH[lower_case(text)]
 
 
 def names_of(text: str) -> frozenset[str]:
@@ -77,7 +78,7 @@ def option(
     rare: bool = False,
 ) -> Any:
     """Declare a field that users can set. By default, the flag is derived from the name: `--preserve-rids`."""
-    flag = flag or _BETWEEN_WORDS.sub("-", name).lower()
+    flag = flag or lower_case(_BETWEEN_WORDS.sub("-", name))
     return field(default=default, metadata={"option": Option(name, flag, help, read, metavar, sets or {}, rare)})
 
 
@@ -116,7 +117,7 @@ def parse_options(
     Raises:
         InvalidOption: an option is unknown, or its value is invalid.
     """
-    known = {one.name.lower(): (name, one) for name, _, one in declared(type(options)) if one.name}
+    known = {lower_case(one.name): (name, one) for name, _, one in declared(type(options)) if one.name}
     changes: dict[str, Any] = {}
     without_effect: list[str] = []
     at = 0
@@ -127,7 +128,7 @@ def parse_options(
             raise InvalidOption(option=word, detail="it does not have the form `-name=value`")
         at = found.end()
         name, value = found[1], (found[2] or "").strip("\"'")
-        lower = name.lower()
+        lower = lower_case(name)
         if lower in presets:
             changes |= presets[lower]
         elif lower in known:
@@ -139,7 +140,7 @@ def parse_options(
                 raise InvalidOption(option=found[0].strip(), detail=error) from error
             if changes[field_name]:
                 changes |= one.sets
-        elif reason := idle.get(lower) or idle.get(f"{lower}={value.lower()}"):
+        elif reason := idle.get(lower) or idle.get(f"{lower}={lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
             names = ", ".join(f"-{one.name}" for _, one in known.values())
@@ -156,7 +157,7 @@ class OnError(StrEnum):
 
 def _on_error(text: str) -> OnError:
     # OrientDB's option -ignoreFailedRecords is true or false.
-    return OnError({"true": "skip", "false": "stop"}.get(text.lower(), text.lower()))
+    return OnError({"true": "skip", "false": "stop"}.get(lower_case(text), lower_case(text)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,7 +350,7 @@ class ExportOptions:
         for name in ("include_classes", "exclude_classes", "include_clusters", "exclude_clusters"):
             names = getattr(self, name)
             if names is not None:
-                object.__setattr__(self, name, frozenset(map(str.lower, names)))
+                object.__setattr__(self, name, frozenset(map(lower_case, names)))
 
 
 SECTIONS: Final = ("info", "clusters", "schema", "records", "indexes", "manual_indexes")

@@ -10,6 +10,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from quiesce.records.types import MAX_POSITION
+from quiesce.unicode import lower_case
 
 Rid = tuple[int, int]
 
@@ -33,7 +34,7 @@ class NewIds:
 
     def next(self, class_name: str) -> Rid:
         """Return an id for a record of this class, or of no class if the name is empty."""
-        key = class_name.lower()
+        key = lower_case(class_name)
         if key not in self._next:
             self._next[key] = FIRST_NEW_CLUSTER + len(self.classes), 0
             self.classes.append(class_name)

@@ -15,6 +15,7 @@ import msgspec
 
 from quiesce.orientdb.json_text import Number, Pairs, parse_json, to_json
 from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
 
 T = TypeVar("T")
@@ -229,11 +230,11 @@ def super_classes_first(classes: Iterable[ClassDefinition]) -> list[ClassDefinit
 def lineage(name: str, classes: Mapping[str, ClassDefinition]) -> list[ClassDefinition]:
     """Return a class and all that it extends, nearest first. `classes` has the classes by name in lower case."""
     found: dict[str, ClassDefinition] = {}
-    waiting = [name.lower()]
+    waiting = [lower_case(name)]
     for current in waiting:
         if current in classes and current not in found:
             found[current] = classes[current]
-            waiting += map(str.lower, classes[current].super_classes)
+            waiting += map(lower_case, classes[current].super_classes)
     return list(found.values())
 
 
@@ -460,13 +461,13 @@ def _cluster_names(
 ) -> list[str]:
     """Return the names of the record clusters of a class and its sub-classes, sorted by cluster id."""
     family: dict[str, ClassDefinition] = {}
-    more = {class_name.lower()} & classes.keys()
+    more = {lower_case(class_name)} & classes.keys()
     while more:
         family |= {name: classes[name] for name in more}
         more = {
             name
             for name, one in classes.items()
-            if name not in family and any(above.lower() in family for above in one.super_classes)
+            if name not in family and any(lower_case(above) in family for above in one.super_classes)
         }
     ids = sorted(cluster for one in family.values() for cluster in one.cluster_ids)
     return [clusters[cluster].name for cluster in ids if cluster in clusters]

@@ -35,6 +35,7 @@ from quiesce.orientdb.sections import (
 )
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import amount
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
 
 
@@ -174,13 +175,13 @@ def survey_steps(found: ExportSurvey, skip: Callable[[SkippedRecord], None] | No
 
 def _place_new_records(found: ExportSurvey, classes: list[str]) -> None:
     """Define record clusters for the records without an id, and the classes that only these records name."""
-    named = {one.name.lower(): one for one in found.schema.classes}
+    named = {lower_case(one.name): one for one in found.schema.classes}
     records = 0
     for cluster, name in enumerate(classes, FIRST_NEW_CLUSTER):
         records += found.rids.end(cluster)
-        found.clusters.append(RecordCluster(id=cluster, name=name.lower() or "default"))
-        if name.lower() in named:
-            named[name.lower()].cluster_ids.append(cluster)
+        found.clusters.append(RecordCluster(id=cluster, name=lower_case(name) or "default"))
+        if lower_case(name) in named:
+            named[lower_case(name)].cluster_ids.append(cluster)
         elif name:
             found.schema.classes.append(ClassDefinition(name=name, cluster_ids=[cluster]))
             found.undefined_classes.add(name)
@@ -242,7 +243,7 @@ def _finish(found: ExportSurvey) -> None:
         one for one in found.clusters if one.id in used or (one.name != f"gap_{one.id}" and one.id not in fillers)
     ]
     found.clusters.sort(key=lambda one: one.id)
-    engine = {one.id for one in found.clusters if one.name.lower() in ENGINE_CLUSTERS}
+    engine = {one.id for one in found.clusters if lower_case(one.name) in ENGINE_CLUSTERS}
     found.counts = {one.id: counts.get(one.id, 0) for one in found.clusters if one.id not in engine}
     for cluster, position in found.info.engine_records:
         if cluster in found.counts and (cluster, position) in found.rids:
@@ -337,8 +338,8 @@ def select_for_import(found: ExportSurvey, options: ImportOptions) -> None:
 
 
 def _check_names(asked: Iterable[str] | None, there: Iterable[str], what: str) -> None:
-    known = {name.lower() for name in there}
-    missing = sorted(name for name in asked or () if name.lower() not in known)
+    known = {lower_case(name) for name in there}
+    missing = sorted(name for name in asked or () if lower_case(name) not in known)
     if missing:
         raise InvalidRequest(detail=f"the file holds no {what} `{', '.join(missing)}`")
 
@@ -346,12 +347,12 @@ def _check_names(asked: Iterable[str] | None, there: Iterable[str], what: str) -
 def _wanted(name: str, options: ImportOptions, *, by_class: bool) -> bool:
     include = options.include_classes if by_class else options.include_clusters
     exclude = options.exclude_classes if by_class else options.exclude_clusters
-    lower = name.lower()
-    return (include is None or lower in map(str.lower, include)) and lower not in map(str.lower, exclude)
+    lower = lower_case(name)
+    return (include is None or lower in map(lower_case, include)) and lower not in map(lower_case, exclude)
 
 
 def _keep_definitions(found: ExportSurvey, classes: set[str], left_out: set[int]) -> None:
-    named = {one.name.lower(): one for one in found.schema.classes}
+    named = {lower_case(one.name): one for one in found.schema.classes}
     kept = {one.name for name in classes for one in lineage(name, named)}
     extra = sorted(kept - classes)
     if extra:

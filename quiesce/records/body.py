@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from quiesce._native import excessive_number
 from quiesce.errors import InvalidDocument
+from quiesce.unicode import split_at_spaces
 
 # Far below the interpreter's recursion limit. Otherwise a replica with a deeper call stack could refuse a body that the
 # other replicas accept.
@@ -101,7 +102,7 @@ def _detail(error: Exception) -> str:
         return "a number has too large an exponent"
     if isinstance(error, RecursionError):
         return f"it nests deeper than {MAX_NESTING} levels"
-    return " ".join(str(error).split()) or type(error).__name__
+    return " ".join(split_at_spaces(str(error))) or type(error).__name__
 
 
 def _nesting(body: bytes) -> int:

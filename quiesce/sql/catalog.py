@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from quiesce.errors import UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
 
@@ -26,11 +27,11 @@ class Catalog:
 
     @cached_property
     def _classes(self) -> dict[str, ClassDefinition]:
-        return {definition.name.lower(): definition for definition in self.database.classes}
+        return {lower_case(definition.name): definition for definition in self.database.classes}
 
     @cached_property
     def _clusters(self) -> dict[str, RecordCluster]:
-        named = {cluster.name.lower(): cluster for cluster in self.database.clusters}
+        named = {lower_case(cluster.name): cluster for cluster in self.database.clusters}
         return {**{str(cluster.id): cluster for cluster in self.database.clusters}, **named}
 
     @cached_property
@@ -40,7 +41,7 @@ class Catalog:
 
     def find_class(self, name: str) -> ClassDefinition | None:
         """Return a class, or None."""
-        return self._classes.get(name.lower())
+        return self._classes.get(lower_case(name))
 
     def definition(self, name: str) -> ClassDefinition:
         """Return a class.
@@ -72,24 +73,24 @@ class Catalog:
 
         The set is empty if the class does not exist.
         """
-        known = self._families.get(class_name.lower())
+        known = self._families.get(lower_case(class_name))
         if known is None:
-            found = {class_name.lower()} & self._classes.keys()
+            found = {lower_case(class_name)} & self._classes.keys()
             grown = True
             while grown:
                 below = {
-                    definition.name.lower()
+                    lower_case(definition.name)
                     for definition in self.database.classes
-                    if any(parent.lower() in found for parent in definition.super_classes)
+                    if any(lower_case(parent) in found for parent in definition.super_classes)
                 }
                 grown = not below <= found
                 found = found | below
-            known = self._families[class_name.lower()] = frozenset(found)
+            known = self._families[lower_case(class_name)] = frozenset(found)
         return known
 
     def is_a(self, class_name: str, parent: str) -> bool:
         """Return whether a class is `parent` or one of its sub-classes."""
-        return class_name.lower() in self.family(parent)
+        return lower_case(class_name) in self.family(parent)
 
     def class_clusters(self, class_name: str) -> list[int]:
         """Return the ids of the record clusters of a class and its sub-classes, in order."""
@@ -115,7 +116,7 @@ class Catalog:
 
     def find_cluster(self, name: str) -> RecordCluster | None:
         """Return a record cluster by its name or number, or None."""
-        return self._clusters.get(name.lower())
+        return self._clusters.get(lower_case(name))
 
     def cluster(self, name: str) -> RecordCluster:
         """Return a record cluster by its name or number.
@@ -130,7 +131,7 @@ class Catalog:
 
     def find_index(self, name: str) -> IndexDefinition | None:
         """Return an index by its name, or None. The name ignores case."""
-        return next((found for found in self.database.indexes if found.name.lower() == name.lower()), None)
+        return next((found for found in self.database.indexes if lower_case(found.name) == lower_case(name)), None)
 
     def index(self, name: str) -> IndexDefinition:
         """Return an index.

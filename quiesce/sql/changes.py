@@ -42,6 +42,7 @@ from quiesce.sql.syntax import (
     Update,
 )
 from quiesce.sql.values import is_collection, rid_of
+from quiesce.unicode import lower_case
 from quiesce.v1.record_pb2 import Operation
 
 Result = TypeVar("Result")
@@ -387,7 +388,7 @@ def _check_alone(class_name: str, catalog: Catalog) -> None:
         UnfitValue: they have some.
     """
     definition = catalog.definition(class_name)
-    below = sorted(catalog.family(definition.name) - {definition.name.lower()})
+    below = sorted(catalog.family(definition.name) - {lower_case(definition.name)})
     if below and catalog.records(catalog.class_clusters(class_name)) > catalog.records(list(definition.cluster_ids)):
         raise UnfitValue(
             detail=f"class `{class_name}` has sub-classes with records ({', '.join(below)}): "

@@ -45,6 +45,7 @@ from quiesce.sql.syntax import (
     SetFields,
 )
 from quiesce.sql.values import equal, is_collection, is_number, moment, rid_of, text_of
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import PropertyDefinition
 
 
@@ -288,7 +289,7 @@ def _boolean(value: Any) -> bool:
         return value
     if is_number(value):
         return bool(value != 0)
-    found = {"true": True, "false": False}.get(text_of(value).strip().lower())
+    found = {"true": True, "false": False}.get(lower_case(text_of(value).strip()))
     if found is None:
         raise ValueError(value)
     return found

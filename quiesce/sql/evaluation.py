@@ -41,6 +41,7 @@ from quiesce.sql.syntax import (
     Subquery,
 )
 from quiesce.sql.values import INTEGER, LONG, compare, is_collection, is_number, items_of, number_kind, text_of
+from quiesce.unicode import lower_case
 
 Compute: TypeAlias = Callable[[Row], Any]
 
@@ -187,11 +188,11 @@ def item_fits(item: Any, fits: Callable[[Row], bool], context: Context) -> bool:
 def _call(name: str, base: list[Compute], arguments: tuple[Expression, ...], context: Context) -> Compute:
     """Compile a function, or a method if there is a base: the value before the point."""
     parts = [compile_expression(argument, context) for argument in arguments]
-    step = GRAPH_FUNCTIONS.get(name.lower())
+    step = GRAPH_FUNCTIONS.get(lower_case(name))
     if step is not None:
         start = base[0] if base else lambda row: row
         return lambda row: step(start(row), [text_of(part(row)) for part in parts], context.links, context.catalog)
-    function = (METHODS if base else FUNCTIONS).get(name.lower())
+    function = (METHODS if base else FUNCTIONS).get(lower_case(name))
     if function is None:
         raise StatementNotSupported(what=f"The method .{name}()" if base else f"The function {name}()", instead="")
     if len(parts) not in function.arguments:
@@ -284,7 +285,7 @@ def _comparison(expression: Comparison, context: Context) -> Compute:
 
 def _lower(value: Any) -> Any:
     if isinstance(value, str):
-        return value.lower()
+        return lower_case(value)
     return [_lower(item) for item in value] if is_collection(value) else value
 
 
@@ -294,4 +295,4 @@ def _instance_of(value: Any, class_name: Any, context: Context) -> bool:
         value = context.links.get(value)
     if isinstance(value, RecordRow | ComputedRow | Document):
         value = value.class_name
-    return isinstance(value, str) and value.lower() in family
+    return isinstance(value, str) and lower_case(value) in family

@@ -16,6 +16,7 @@ from quiesce.sql.operators import average, total
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Call, Expression, Field, Star, replace_parts, walk
 from quiesce.sql.values import compare, is_collection, is_number, items_of, moment, text_of
+from quiesce.unicode import lower_case, upper_case
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ def _number(value: Any, kind: Callable[[Any], Any], name: str) -> Any:
 def _boolean(value: Any) -> bool | None:
     if value is None or isinstance(value, bool):
         return value
-    return value != 0 if is_number(value) else text_of(value).strip().lower() == "true"
+    return value != 0 if is_number(value) else lower_case(text_of(value).strip()) == "true"
 
 
 def _substring(text: str, begin: int, end: int | None = None) -> str:
@@ -70,8 +71,8 @@ def _items(value: Any) -> list[Any]:
 METHODS: dict[str, BuiltinFunction] = {
     "size": BuiltinFunction(_size, range(1)),
     "length": BuiltinFunction(lambda value: 0 if value is None else len(text_of(value)), range(1)),
-    "touppercase": BuiltinFunction(_on_text(str.upper), range(1)),
-    "tolowercase": BuiltinFunction(_on_text(str.lower), range(1)),
+    "touppercase": BuiltinFunction(_on_text(upper_case), range(1)),
+    "tolowercase": BuiltinFunction(_on_text(lower_case), range(1)),
     "trim": BuiltinFunction(_on_text(str.strip), range(1)),
     "left": BuiltinFunction(_on_text(lambda text, count: text[: max(0, int(count))]), range(1, 2)),
     "right": BuiltinFunction(_on_text(lambda text, count: text[max(0, len(text) - int(count)) :]), range(1, 2)),
@@ -160,7 +161,7 @@ class Aggregate:
 
 def is_aggregate(expression: Expression) -> bool:
     """Return whether an expression is the call of an aggregate."""
-    return isinstance(expression, Call) and expression.name.lower() in NAMES
+    return isinstance(expression, Call) and lower_case(expression.name) in NAMES
 
 
 def has_aggregate(expression: Expression) -> bool:
@@ -214,7 +215,7 @@ class AggregateSplit:
                 return None
             if len(part.arguments) != 1 or has_aggregate(part.arguments[0]):
                 raise UnfitValue(detail=f"{part.name}() takes one argument, which cannot be an aggregate")
-            if isinstance(part.arguments[0], Star) and part.name.lower() != "count":
+            if isinstance(part.arguments[0], Star) and lower_case(part.name) != "count":
                 raise UnfitValue(detail=f"{part.name}(*) is not supported; only count(*) is")
             # No record has a field of this name.
             return Field(self.calls.setdefault(part, f"@aggregate {len(self.calls)}"))

@@ -17,6 +17,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.linked_records import Links
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.values import is_collection
+from quiesce.unicode import lower_case
 from quiesce.v1.record_pb2 import Operation
 
 Step = Callable[[Any, Sequence[str], Links, Catalog], Any]
@@ -27,14 +28,14 @@ def edge_fields(document: Document, direction: str, labels: Sequence[str], catal
 
     Without labels, edges of all classes count.
     """
-    if (document.class_name or "").lower() not in catalog.family("V"):
+    if lower_case(document.class_name or "") not in catalog.family("V"):
         return []
     prefix = f"{direction}_"
     found = [name for name, value in document.items() if name.startswith(prefix) and can_hold_edges(value)]
     if not labels:
         return found
-    wanted = {label.lower() for label in labels}.union(*(catalog.family(label) for label in labels))
-    return [name for name in found if (name[len(prefix) :].lower() or "e") in wanted]
+    wanted = {lower_case(label) for label in labels}.union(*(catalog.family(label) for label in labels))
+    return [name for name in found if (lower_case(name[len(prefix) :]) or "e") in wanted]
 
 
 def can_hold_edges(value: object) -> bool:

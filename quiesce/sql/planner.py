@@ -33,6 +33,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.syntax_text import expression_text, projection_text
 from quiesce.text import amount
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 
 # Maximum number of index keys for one query. With more keys, a scan is faster.
@@ -136,7 +137,7 @@ class QueryPlan:
         """The argument of `SELECT expand(...)`, or None for other queries."""
         if len(self.select.projections) == 1:
             only = self.select.projections[0].expression
-            if isinstance(only, Call) and only.name.lower() == "expand" and len(only.arguments) == 1:
+            if isinstance(only, Call) and lower_case(only.name) == "expand" and len(only.arguments) == 1:
                 return only.arguments[0]
         return None
 
@@ -183,7 +184,7 @@ def _counted(select: Select, catalog: Catalog) -> CountRecords | None:
     if select.where is not None or select.group_by or len(select.projections) != 1:
         return None
     only = select.projections[0].expression
-    if not isinstance(only, Call) or only.name.lower() != "count" or only.arguments != (Star(),):
+    if not isinstance(only, Call) or lower_case(only.name) != "count" or only.arguments != (Star(),):
         return None
     column = select.projections[0].alias or expression_text(only)
     match select.target:
@@ -264,10 +265,10 @@ def _by_index(class_name: str, where: Expression | None, catalog: Catalog) -> Lo
     wanted = _wanted(where)
     if not wanted:
         return None
-    lineage = {definition.name.lower() for definition in catalog.lineage(class_name)}
+    lineage = {lower_case(definition.name) for definition in catalog.lineage(class_name)}
     best: tuple[tuple[bool, int], LookUp] | None = None
     for index in catalog.database.indexes:
-        if not index.maintained or index.class_name.lower() not in lineage:
+        if not index.maintained or lower_case(index.class_name) not in lineage:
             continue
         found = _keys(index, wanted, class_name, catalog)
         if found is None:

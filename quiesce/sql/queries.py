@@ -46,6 +46,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.syntax_text import column_name
 from quiesce.sql.values import is_collection, items_of, order_key
+from quiesce.unicode import lower_case
 
 Item = TypeVar("Item")
 # A row of the result, and its sort keys.
@@ -349,7 +350,7 @@ class Queries:
         orders = [compile_expression(expression, context) for expression in ordering]
         keys = [compile_expression(_unaliased(expression, aliases), context) for expression in select.group_by]
         takes = [_taken(call.arguments[0], context) for call in split.calls]
-        places = [(call.name.lower(), place) for call, place in split.calls.items()]
+        places = [(lower_case(call.name), place) for call, place in split.calls.items()]
 
         def needed(row: Row) -> tuple[list[Any], list[Any]]:
             return [key(row) for key in keys], [take(row) for take in takes]

@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
 from quiesce.sql.catalog import Catalog
+from quiesce.unicode import lower_case
 from quiesce.v1 import database_pb2
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
@@ -341,7 +342,7 @@ def _set_attribute(declared: PropertyDefinition, attribute: str, value: str | No
         case "NOTNULL" | "NOT_NULL":
             declared.not_null = _flag(value)
         case "MIN" | "MAX" | "REGEXP":
-            field = attribute.lower()
+            field = lower_case(attribute)
             if value is None:
                 declared.ClearField(field)  # type: ignore[arg-type]
             else:
@@ -352,7 +353,7 @@ def _set_attribute(declared: PropertyDefinition, attribute: str, value: str | No
             else:
                 declared.default_value = value
         case "COLLATE":
-            declared.collate = (value or "default").lower()
+            declared.collate = lower_case(value or "default")
         case "TYPE":
             declared.type = (value or "").upper()
         case "LINKEDCLASS" | "LINKED_CLASS":
@@ -426,7 +427,7 @@ def _create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaChange
 
 
 def _flag(value: str | None) -> bool:
-    found = {"true": True, "false": False}.get((value or "").lower())
+    found = {"true": True, "false": False}.get(lower_case(value or ""))
     if found is None:
         raise UnfitValue(detail=f"`{value}` is neither true nor false")
     return found

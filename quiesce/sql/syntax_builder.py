@@ -92,6 +92,7 @@ from quiesce.sql.syntax import (
     Truncate,
     Update,
 )
+from quiesce.unicode import lower_case
 
 Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
@@ -418,7 +419,7 @@ class SyntaxBuilder:
 
     def indexed(self, name: str, *rest: str) -> IndexedField:
         by = [part.upper() for part in rest if isinstance(part, Token)]
-        collate = [part.lower() for part in rest if not isinstance(part, Token)]
+        collate = [lower_case(part) for part in rest if not isinstance(part, Token)]
         return IndexedField(name, "".join(by), "".join(collate))
 
     def index_on(self, class_name: str, *fields: IndexedField) -> tuple[Clause, Clause]:
@@ -432,7 +433,11 @@ class SyntaxBuilder:
     def metadata(self, metadata: MapLiteral) -> Clause:
         ignore_nulls = False
         for key, value in metadata.entries:
-            if key.lower() != "ignorenullvalues" or not isinstance(value, Literal) or not isinstance(value.value, bool):
+            if (
+                lower_case(key) != "ignorenullvalues"
+                or not isinstance(value, Literal)
+                or not isinstance(value.value, bool)
+            ):
                 raise InvalidStatement(line=1, column=1, found=key, expected="ignoreNullValues: true or false")
             ignore_nulls = value.value
         return Clause("ignore_nulls", ignore_nulls)
@@ -485,10 +490,10 @@ class SyntaxBuilder:
         return DisplayRecord(int(number))
 
     def setting(self, name: str, value: str | None) -> Setting:
-        return Setting(name.lower(), value or "")
+        return Setting(lower_case(name), value or "")
 
     def show_setting(self, name: str) -> ShowSetting:
-        return ShowSetting(name.lower())
+        return ShowSetting(lower_case(name))
 
     def help(self, topic: str = "") -> Help:
         return Help(" ".join(topic.upper().split()))
@@ -543,10 +548,10 @@ class SyntaxBuilder:
         return Negative(operand) if sign == "-" else operand
 
     def attribute_member(self, base: Expression, name: Token) -> Member:
-        return Member(base, name.lower())
+        return Member(base, lower_case(name))
 
     def attribute_field(self, name: Token) -> Field:
-        return Field(name.lower())
+        return Field(lower_case(name))
 
     def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> Method:
         return Method(base, name, arguments)

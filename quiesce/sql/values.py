@@ -24,6 +24,7 @@ from quiesce._native import Pattern
 from quiesce.errors import QuiesceError, UnfitValue
 from quiesce.patterns import CONSOLE_BYTES, compile_pattern
 from quiesce.records import RID, Float, Long
+from quiesce.unicode import lower_case
 
 # The types of numbers, narrowest first.
 INTEGER, LONG, FLOAT, DOUBLE, DECIMAL = range(5)
@@ -152,7 +153,7 @@ def _boolean(value: Any) -> bool | None:
     if isinstance(value, bool):
         return value
     if isinstance(value, str):
-        return {"true": True, "false": False}.get(value.lower())
+        return {"true": True, "false": False}.get(lower_case(value))
     return bool(value != 0) if is_number(value) else None
 
 
@@ -232,12 +233,12 @@ def like(value: Any, pattern: Any) -> bool:
     if value is None or pattern is None or is_collection(value) or is_collection(pattern):
         return False
     subject, wanted = text_of(value), text_of(pattern)
-    return bool(subject) and bool(wanted) and _like(wanted).matches(subject.lower())
+    return bool(subject) and bool(wanted) and _like(wanted).matches(lower_case(subject))
 
 
 @lru_cache(64)
 def _like(wanted: str) -> Pattern:
-    quoted = _REGEX_OWN.sub(r"\\\g<0>", wanted.lower())
+    quoted = _REGEX_OWN.sub(r"\\\g<0>", lower_case(wanted))
     return pattern_of(quoted.replace("%", ".*").replace("?", "."))
 
 
@@ -326,7 +327,7 @@ def collation_key(text: str) -> CollationKey:
         if category == "Mn":
             second.append(_OTHERS + ord(character))
             continue
-        lower = character.lower()
+        lower = lower_case(character)
         known = _FIRST.get(lower)
         first.append(_OTHERS + ord(character) if known is None else known)
         second.append(0)

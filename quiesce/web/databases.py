@@ -28,6 +28,7 @@ from quiesce.orientdb import ImportOptions, ImportReport, export_database, impor
 from quiesce.orientdb.import_plan import ImportClient
 from quiesce.sql.catalog import Catalog
 from quiesce.text import amount
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
 from quiesce.web.requests import WebRequest, json_response
 
@@ -114,7 +115,7 @@ def _class(definition: ClassDefinition, catalog: Catalog) -> dict[str, Any]:
     }
     if definition.properties:
         found["properties"] = list(map(_property, definition.properties))
-    indexes = [one for one in catalog.database.indexes if one.class_name.lower() == definition.name.lower()]
+    indexes = [one for one in catalog.database.indexes if lower_case(one.class_name) == lower_case(definition.name)]
     if indexes:
         found["indexes"] = [
             {"name": one.name, "type": one.type, "fields": [part.name for part in one.fields]} for one in indexes

@@ -25,6 +25,7 @@ from quiesce.sql.parser import statements
 from quiesce.sql.queries import Queries
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.syntax import Literal, ReplaceContent
+from quiesce.unicode import lower_case
 from quiesce.web.record_json import SentDocument, row_object
 from quiesce.web.requests import JSON, AnswerText, WebRequest, json_response
 from quiesce.web.statements import SentStatement, StatementRun
@@ -72,7 +73,7 @@ async def update_document(request: WebRequest) -> Response:
     partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
     while True:
         stored = await _read(request, rid, expected)
-        if sent.class_name and sent.class_name.lower() != (stored.class_name or "").lower():
+        if sent.class_name and lower_case(sent.class_name) != lower_case(stored.class_name or ""):
             detail = f"record {rid} is of class {stored.class_name}, and cannot become one of class {sent.class_name}"
             raise InvalidRequest(detail=detail)
         sent.keep_unchanged(stored)
@@ -200,7 +201,7 @@ def _parsed(step: _Step) -> Iterator[RecordStep | SentStatement]:
     match step.type:
         case "c" | "u" | "d":
             yield RecordStep(step.type, SentDocument(bytes(step.record)))
-        case "cmd" | "script" if step.language.lower() != "sql":
+        case "cmd" | "script" if lower_case(step.language) != "sql":
             raise StatementNotSupported(what=f"The language {step.language[:50]}", instead=": use sql")
         case "cmd":
             yield SentStatement(step.command.strip().rstrip(";"))

@@ -49,6 +49,7 @@ from quiesce.sql.syntax import (
     Select,
     Truncate,
 )
+from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import Database
 from quiesce.web.record_json import element_object, row_object, sent_parameters
 from quiesce.web.requests import JSON, AnswerText, WebRequest, encoded
@@ -82,7 +83,7 @@ async def run_command(request: WebRequest) -> Response:
 
 def _sent(request: WebRequest, body: bytes, default_limit: int | None) -> SentStatement:
     language = request.argument(1, "sql")
-    if language.lower() != "sql":
+    if lower_case(language) != "sql":
         raise StatementNotSupported(what=f"the language {language[:50]}", instead=": use sql")
     text: Any = request.argument(2)
     parameters = mode = None
@@ -229,7 +230,7 @@ class StatementRun:
 
     def _select(self, select: Select) -> Iterator[Row]:
         client, database = self._session.client, self._session.database
-        asks_for_users = isinstance(select.target, ClassTarget) and select.target.name.lower() == "ouser"
+        asks_for_users = isinstance(select.target, ClassTarget) and lower_case(select.target.name) == "ouser"
         found = False
         try:
             for row in query(client, self._thread, database, select):
@@ -262,7 +263,7 @@ def _outcome(statement: ChangingStatement, result: CommandResult) -> list[Row]:
 
 
 def _operation(statement: SchemaStatement, database: Database) -> dict[str, Any]:
-    found: dict[str, Any] = {"operation": _WORDS.sub(" ", type(statement).__name__).lower()}
+    found: dict[str, Any] = {"operation": lower_case(_WORDS.sub(" ", type(statement).__name__))}
     match statement:
         case CreateProperty(class_name, name) | AlterProperty(class_name, name) | DropProperty(class_name, name):
             return found | {"className": class_name, "propertyName": name}

@@ -334,3 +334,14 @@ def test_schema(memory: Memory) -> None:
     memory.run("drop class Person")
     memory.run("drop class Person if exists")
     memory.run("create class V if not exists")
+
+
+def test_attributes_that_are_keywords_elsewhere_can_be_altered(memory):
+    memory.run("create class Tag abstract")
+    memory.run("alter class Tag abstract false")
+    memory.run("create property Tag.name string")
+    memory.run("insert into Tag set name = 'Red'")
+    memory.run("ALTER PROPERTY Tag.name COLLATE ci")
+    assert len(memory.run("select from Tag where name = 'RED'")) == 1
+    memory.run("alter property Tag.name collate default")
+    assert not memory.run("select from Tag where name = 'RED'")

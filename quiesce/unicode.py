@@ -1,0 +1,121 @@
+"""Case, digits, spaces and printable characters as in Unicode 14.0, with every version of Python.
+
+The methods of `str` follow the Unicode version of the interpreter. Replicas, restores and clients must agree on names
+and index keys, so they use these functions instead. See docs/decisions/0088.
+
+ASCII is the same in all versions. Only other texts need the tables, which are decoded at their first use.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+
+from quiesce import unicode_tables as tables
+
+_ESCAPE = re.compile(r"\\(?:\\|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
+# The length of `\U0001f600`.
+_LONGEST_ESCAPE = 10
+
+
+def fold_case(text: str) -> str:
+    """Return the full case folding of a text, like `str.casefold`."""
+    return text.lower() if text.isascii() else text.translate(_mapping(tables.CASE_FOLDING))
+
+
+def lower_case(text: str) -> str:
+    """Return a text in lower case, like `str.lower`.
+
+    In a text with a character that is not printable, the capital sigma stays. Its lower case depends on its neighbours,
+    and these may be letters of a later Unicode version. So names that differ in that version differ here, too.
+    """
+    if text.isascii():
+        return text.lower()
+    if "Σ" not in text:
+        return text.translate(_mapping(tables.LOWER_CASE))
+    if not is_printable(text):
+        return "Σ".join(part.translate(_mapping(tables.LOWER_CASE)) for part in text.split("Σ"))
+    return _final_sigma().sub(r"\1ς", text).translate(_mapping(tables.LOWER_CASE))
+
+
+def upper_case(text: str) -> str:
+    """Return a text in upper case, like `str.upper`."""
+    return text.upper() if text.isascii() else text.translate(_mapping(tables.UPPER_CASE))
+
+
+def is_printable(text: str) -> bool:
+    """Return whether all characters are printable, like `str.isprintable`. Those of later Unicode versions are not."""
+    return text.isprintable() if text.isascii() else _printable().fullmatch(text) is not None
+
+
+def strip_spaces(text: str) -> str:
+    """Return a text without the white space at its ends, like `str.strip`."""
+    return text.strip(_spaces())
+
+
+def split_at_spaces(text: str) -> list[str]:
+    """Return the words of a text, like `str.split`."""
+    return re.findall(f"[^{_spaces()}]+", text)
+
+
+def ascii_digits(text: str) -> str:
+    """Return a text with 0 to 9 instead of the decimal digits of other scripts."""
+    return text if text.isascii() else text.translate(_mapping(tables.DIGITS))
+
+
+def digit_class() -> str:
+    """Return a regular expression for a decimal digit of any script."""
+    return f"[0-9{''.join(map(chr, _mapping(tables.DIGITS)))}]"
+
+
+def space_class() -> str:
+    """Return a regular expression for a character of white space."""
+    return f"[{_spaces()}]"
+
+
+def short_repr(value: object, length: int) -> str:
+    """Return the `repr` of a text, list or map. More than `length` characters are cut, and end with `…`."""
+    text = _ESCAPE.sub(_unescape_printable, ascii(value)[: (length + 1) * _LONGEST_ESCAPE])
+    return text if len(text) <= length else text[: length - 1] + "…"
+
+
+def _unescape_printable(escape: re.Match[str]) -> str:
+    if escape.lastindex is None:
+        return escape[0]
+    character = chr(int(escape[escape.lastindex], 16))
+    return character if is_printable(character) else escape[0]
+
+
+@cache
+def _mapping(table: str) -> dict[int, str]:
+    mapping = {}
+    for run in table.split():
+        first, last, step, start, *rest = (int(number, 16) for number in re.split("[-/:+]", run))
+        for code in range(first, last + 1, step):
+            mapping[code] = "".join(map(chr, (start + code - first, *rest)))
+    return mapping
+
+
+def _ranges(table: str) -> list[tuple[int, int]]:
+    return [(int(first, 16), int(last, 16)) for first, last in (item.split("-") for item in table.split())]
+
+
+def _character_class(table: str) -> str:
+    return "[" + "".join(rf"\U{first:08x}-\U{last:08x}" for first, last in _ranges(table)) + "]"
+
+
+@cache
+def _spaces() -> str:
+    return "".join(chr(code) for first, last in _ranges(tables.SPACES) for code in range(first, last + 1))
+
+
+@cache
+def _printable() -> re.Pattern[str]:
+    return re.compile(_character_class(tables.PRINTABLE) + "*+")
+
+
+@cache
+def _final_sigma() -> re.Pattern[str]:
+    """Return the condition Final_Sigma of the Unicode Standard, table 3-17."""
+    cased, ignorable = _character_class(tables.CASED), _character_class(tables.CASE_IGNORABLE)
+    return re.compile(f"({cased}{ignorable}*+)Σ(?!{ignorable}*+{cased})")
