@@ -141,7 +141,7 @@ KEYS = (
         "latency_budget", _budget, "",
         "Slow backups down if the p99 latency of client calls exceeds this (default: no limit).", DURATION,
     ),
-    Key("drain_timeout", _wait, "60s", "Maximum time for the running calls of a replica.", DURATION, rare=True),
+    Key("drain_timeout", _wait, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
     Key("checkpoint_timeout", _wait, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
     Key("stall_timeout", _wait, "2m", "Maximum time without progress of a snapshot.", DURATION, rare=True),
     Key("publish_timeout", _wait, "10m", "Maximum time to lock and to publish a snapshot.", DURATION, rare=True),

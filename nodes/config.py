@@ -164,7 +164,7 @@ KEYS = (
         "disk_reserve", _reserve, "",
         "Free space that the node keeps on its disk.  [default: 1GiB, or 5 % of a small disk]", SIZE,
     ),
-    Key("drain_grace", seconds, "5s", "Time for running reads if the node is drained.", DURATION, rare=True),
+    Key("drain_grace", seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION, rare=True),
     Key("stop_grace", seconds, "5s", "Time for running calls if the node stops.", DURATION, rare=True),
 )  # fmt: skip
 

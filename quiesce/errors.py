@@ -417,6 +417,12 @@ class UnknownNode(QuiesceError, status=Status.NOT_FOUND):
 class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Node {node_id} is drained for {owner} ({reason}) until {expires}. Only one node can be drained at a time."""
 
+    def message(self) -> str:
+        """Return the message. If a running backup is the cause, name its job: it may not have drained any node."""
+        if job_id := self.fields.get("job_id"):
+            return f"Backup {job_id} is running. Only one can run at a time. To follow it: quiesce jobs watch {job_id}"
+        return super().message()
+
 
 def lease_in_use(node_id: int, owner: str, reason: str, expires_ms: int) -> LeaseInUse:
     """Return the error that names the owner of a lease, and when the lease ends in Unix milliseconds."""

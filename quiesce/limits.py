@@ -95,6 +95,8 @@ METRICS_CONNECTIONS = 64
 CONNECTION_CALLS = 512
 # Calls that are open at the same time, for all services without a limit of their own.
 OPEN_CALLS = 4_096
+# Calls of WatchDrain that wait at one node. They count towards OPEN_CALLS.
+DRAIN_WATCHES = 2_048
 # The requests that calls of `Combine` carry at the same time.
 OPEN_COMBINED = 16_384
 # Requests that are read at the same time. Further ones wait in the callers' gRPC. Each may take MESSAGE_BYTES.

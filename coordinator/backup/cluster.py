@@ -40,12 +40,25 @@ async def survey(nodes: Admin) -> ClusterSurvey:
         NoLeader: none of the nodes that answer is the leader.
     """
     answers = await nodes.statuses()
+    # The level of a new cluster rises within a moment, and decides how a replica is drained.
+    deadline = time.monotonic() + PATIENCE_S
+    while _level_will_rise(answers) and time.monotonic() < deadline:
+        await asyncio.sleep(POLL_S)
+        answers = await nodes.statuses()
     statuses = {member.node_id: answer for member, answer in answers}
     leader = leader_of(answers)
     # A learner is never drained, and its lag does not matter.
     voters = [member for member in leader.members if not member.learner]
     replicas = tuple(_replica(member, statuses.get(member.node_id), leader) for member in voters)
-    return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, held(leader))
+    return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, held(leader), leader.allows_soft_drain)
+
+
+def _level_will_rise(answers: list[tuple[Member, NodeStatus | QuiesceError]]) -> bool:
+    """Return whether all members support a higher level than the cluster has, and no operator holds it."""
+    present = leader_of(answers).cluster_level
+    return not present.held and all(
+        isinstance(answer, NodeStatus) and answer.supported_level > present.level for _, answer in answers
+    )
 
 
 async def majority_clock_ms(nodes: Admin) -> int:
@@ -113,8 +126,9 @@ def _replica(member: Member, answer: NodeStatus | QuiesceError | None, leader: N
         detail = f"is {ServingState.Name(answer.serving).removeprefix('SERVING_STATE_')}"
     match_index = leader.commit_index if leads or not member.HasField("match_index") else member.match_index
     tags = _tags(answer)
+    long_reads = answer.long_reads if isinstance(answer, NodeStatus) else 0
     return ReplicaStatus(
-        member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, passing, detail
+        member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, passing, detail, long_reads
     )
 
 

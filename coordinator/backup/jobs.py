@@ -285,7 +285,7 @@ class Jobs:
         if self._running is not None:
             job = self._running.job
             raise LeaseInUse(
-                node_id=job.node_id or "(not selected yet)",
+                node_id=job.node_id or None,
                 owner=owner_of(job.id),
                 reason=f"step {job.step}",
                 expires="that job ends",

@@ -146,7 +146,7 @@ def _advance(turn: Turn, answer: Answer) -> None:  # noqa: C901 — one flat tab
             if not end_if_due(turn):
                 turn.drain()
         case BackupStep.DRAIN, effects.Drained():
-            turn.note(f"node {job.node_id} has finished its running calls")
+            turn.note(f"node {job.node_id} gets no new work from clients")
             turn.drained()
         case BackupStep.MOVE, effects.Surveyed():
             transitions.surveyed(turn, answer)

@@ -70,6 +70,8 @@ class ReplicaStatus:
     passing: bool = False
     # Why the node is not healthy or not serving, for messages.
     detail: str = ""
+    # Scans and views that have been open for a while. They would compete with the backup.
+    long_reads: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,8 @@ class ClusterSurvey:
     leader_id: int
     replicas: tuple[ReplicaStatus, ...]
     lease: CurrentLease | None = None
+    # False at a low cluster level. A drain then ends running reads, and refuses new ones.
+    allows_soft_drain: bool = True
 
     @property
     def passing(self) -> bool:
@@ -116,6 +120,7 @@ class ReplicaCriteria:
         last_used: the node of the previous backup; 0: none.
         failed: nodes whose last backup failed.
         drain: whether to drain the replica.
+        patient: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks again.
     """
 
     node_id: int = 0
@@ -123,6 +128,7 @@ class ReplicaCriteria:
     last_used: int = 0
     failed: Set[int] = frozenset()
     drain: Drain = Drain.AUTO
+    patient: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +159,8 @@ def candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Replica
     """Return all replicas, the best one first. Replicas that cannot be used come last.
 
     A good replica has not failed in this job, is not the leader, and its last backup did not fail. Among those the
-    order is by backup priority, then by lag, and the node of the previous backup comes last. A node with `nobackup` is
-    used only if the request names it.
+    order is by backup priority, then by the number of long reads, then by lag, and the node of the previous backup
+    comes last. A node with `nobackup` is used only if the request names it.
 
     If no replica can be drained, or the request forbids it, the replica keeps serving. A replica that has failed in
     this job may then be used again, because it may be the only one left.
@@ -169,10 +175,12 @@ def candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Replica
         raise lease_in_use(survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms)
     if criteria.drain is Drain.NEVER:
         return _serving(survey, criteria, "the request does not allow draining")
+    if criteria.drain is Drain.AUTO and not survey.allows_soft_drain:
+        return _serving(survey, criteria, "at the present level of the cluster, a drain would break requests")
     try:
         return _drained(survey, criteria)
     except ClusterDegraded as error:
-        if criteria.drain is Drain.ALWAYS:
+        if criteria.drain is Drain.ALWAYS or criteria.patient:
             raise
         return _serving(survey, criteria, f"no replica can be drained: {error.fields['detail']}")
 
@@ -205,13 +213,14 @@ def _check_any(against: Mapping[int, str], criteria: ReplicaCriteria) -> None:
 def _sorted(
     survey: ClusterSurvey, criteria: ReplicaCriteria, against: Mapping[int, str], *, drain: bool, why: str
 ) -> list[ReplicaCandidate]:
-    def preference(replica: ReplicaStatus) -> tuple[bool, bool, bool, bool, int, int, bool, int]:
+    def preference(replica: ReplicaStatus) -> tuple[bool, bool, bool, bool, int, int, int, bool, int]:
         return (
             bool(against[replica.node_id]),
             replica.node_id in criteria.tried,
             replica.node_id == survey.leader_id,
             replica.node_id in criteria.failed,
             -replica.backup_priority,
+            replica.long_reads,
             survey.lag(replica) // LAG_STEP,
             replica.node_id == criteria.last_used,
             replica.node_id,
@@ -249,6 +258,7 @@ def _facts(survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCrite
         leads if replica.node_id == survey.leader_id else "does not lead",
         "its last backup failed" if replica.node_id in criteria.failed else "",
         f"backup_priority {replica.backup_priority}" if replica.backup_priority else "",
+        f"{replica.long_reads} long {'read' if replica.long_reads == 1 else 'reads'}" if replica.long_reads else "",
         f"{lag:,} log {'entry' if lag == 1 else 'entries'} behind" if lag else "",
         "was the last one used" if replica.node_id == criteria.last_used else "",
     ]

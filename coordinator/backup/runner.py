@@ -92,6 +92,8 @@ class BackupRunner:
         # Set if this coordinator stops following the job before the job has ended: the error for those who watch it.
         self.gone: QuiesceError | None = None
         self._first = first
+        # From the latest survey. A survey precedes each request for a lease.
+        self._allows_soft_drain = False
         self._nodes = nodes
         self._repositories = repositories
         self._clock = clock
@@ -331,6 +333,7 @@ class BackupRunner:
 
     async def _survey(self) -> ClusterSurvey:
         survey = await cluster.survey(self._nodes)
+        self._allows_soft_drain = survey.allows_soft_drain
         if survey.lease is not None and owns(survey.lease.owner, self.job.id):
             # A previous coordinator requested this lease, and it was granted late. `_acquire` replaces it.
             return replace(survey, lease=None)
@@ -351,7 +354,12 @@ class BackupRunner:
     async def _drain(self, effect: effects.AcquireLease) -> int:
         try:
             lease = await self._nodes.drain(
-                effect.node_id, effect.owner, effect.reason, effect.ttl_ms, keep_serving=effect.keep_serving
+                effect.node_id,
+                effect.owner,
+                effect.reason,
+                effect.ttl_ms,
+                keep_serving=effect.keep_serving,
+                soft=self._allows_soft_drain,
             )
         except (OutcomeUnknown, DeadlineExceeded):
             # The answer was lost, so this job may already hold the lease.

@@ -33,7 +33,7 @@ from coordinator.backup.model import (
     blames_replica,
     owner_of,
 )
-from coordinator.backup.replicas import Drain, ReplicaCandidate, ReplicaCriteria, choose
+from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, choose
 from quiesce.errors import BackupFailed, LeaseLost, QuiesceError
 from quiesce.text import duration_text
 
@@ -161,11 +161,15 @@ class Turn:
             node_id: the only node to use; 0: any.
             patient: for the first half of the step, wait until the cluster can spare a replica.
         """
-        job, drain = self.job, self.job.request.drain
-        if drain is Drain.AUTO and patient and self.now.mono_ms < job.deadline - self.limit_ms() // 2:
-            drain = Drain.ALWAYS
+        job, request = self.job, self.job.request
+        patient = patient and self.now.mono_ms < job.deadline - self.limit_ms() // 2
         return ReplicaCriteria(
-            node_id, tried=job.tried, last_used=job.request.last_used, failed=job.request.failed, drain=drain
+            node_id,
+            tried=job.tried,
+            last_used=request.last_used,
+            failed=request.failed,
+            drain=request.drain,
+            patient=patient,
         )
 
     def transfer(self) -> None:

@@ -24,7 +24,7 @@ tests:
       - {series: 'quiesce_repository_free_bytes{instance="c1", repository="default"}', values: '5e9x600'}
       - {series: 'quiesce_repository_size_bytes{instance="c1", repository="default"}', values: '9e9x600'}
       - {series: 'quiesce_requests_total{instance="n1", method="Records/Get", code="OK"}', values: '0+600x60'}
-      # A drained node refuses calls, and the clients repeat them elsewhere.
+      # A node that an operator has drained refuses calls, and the clients repeat them elsewhere.
       - {series: 'quiesce_requests_total{instance="n2", method="Records/Get", code="UNAVAILABLE"}', values: '0+600x60'}
       - {series: 'quiesce_requests_total{instance="n1", method="Records/Get", code="INTERNAL"}', values: '0+6x60'}
       - {series: 'quiesce_request_duration_seconds_bucket{method="Records/Get", le="0.25"}', values: '0+600x60'}

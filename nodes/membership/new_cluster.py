@@ -323,4 +323,4 @@ class MeetingNode(node_pb2_grpc.NodeServicer):
     TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = refuse
-    GetClientLatency = SetWorkerRate = CheckRepository = refuse
+    GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse

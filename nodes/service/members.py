@@ -13,6 +13,7 @@ from nodes.service.requests import Proposals
 from nodes.service.serving import Voter, check_caught_up, check_majority, check_removal
 from nodes.service.serving_control import ServingControl
 from nodes.state import ReplicatedState, membership
+from nodes.state.leases import drained_node
 from quiesce import __version__, errors
 from quiesce.addresses import client_address, internal_address
 from quiesce.errors import (
@@ -74,12 +75,15 @@ class ClusterMembers:
             if node == self._node_id:
                 member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
             members.append(member)
+        store_state = self._state.store.state
         return node_pb2.MemberList(
             members=members,
             leader_id=self._consensus.status().leader_id,
             cluster_id=self._cluster_id,
             removed_node_ids=held.removed if held is not None else (),
             level=self._state.level,
+            drained_node_id=drained_node(store_state.lease),
+            applied_index=store_state.applied[0],
         )
 
     def voters(self) -> dict[int, Voter]:

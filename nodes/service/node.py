@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from prometheus_client import Metric
 
@@ -21,8 +21,10 @@ from nodes.service.serving import ServingGate, check_drain, check_ttl
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRate
 from nodes.state import ReplicatedState
+from nodes.state.leases import SOFT_DRAIN_LEVEL
 from quiesce.daemon.metrics import gauge, single
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore
+from quiesce.limits import DRAIN_WATCHES
 from quiesce.rpc.measurements import ClientLatencies
 from quiesce.rpc.tls import certificate_expires_s
 from quiesce.text import clock_ms
@@ -54,6 +56,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     worker_rate: WorkerRate
     latencies: ClientLatencies
     watermark: Watermark
+    _drain_watches: int = field(default=0, init=False)
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -93,11 +96,28 @@ class NodeService(node_pb2_grpc.NodeServicer):
             supported_level=LEVEL,
             cluster_level=self.state.level,
             clock_ms=clock_ms(),
+            long_reads=self.calls.count_long_reads(),
+            allows_soft_drain=self.state.level.level >= SOFT_DRAIN_LEVEL,
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
         """Return the members of the cluster. The leader adds the progress of each."""
         self.calls.check_cluster(context)
+        return self.members.response()
+
+    async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
+        """Return the members as soon as the drained node is not the one in the request, or after its wait."""
+        self.calls.check_cluster(context)
+        if self.gate.stopping:
+            raise self.calls.refusal()
+        if self._drain_watches >= DRAIN_WATCHES:
+            raise self.calls.overloaded(self._drain_watches)
+        self._drain_watches += 1
+        try:
+            wait_s = min(request.wait_ms / 1000, time_left(context))
+            await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
+        finally:
+            self._drain_watches -= 1
         return self.members.response()
 
     async def TransferLeadership(
@@ -143,7 +163,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         check_ttl(request.ttl_ms)
         check_drainable(request.node_id, self.state.membership)
         await self._admit(request.node_id, min(timeout_s / 2, _PATIENCE_S), keep_serving=request.keep_serving)
-        return (await self.proposals.propose(timeout_s=timeout_s, drain=request)).lease
+        level = SOFT_DRAIN_LEVEL if request.soft else 0
+        return (await self.proposals.propose(timeout_s=timeout_s, drain=request, level=level)).lease
 
     async def RenewDrain(self, request: node_pb2.RenewDrainRequest, context: Context) -> node_pb2.ReplicaLease:
         """Extend a valid lease, or move it to another node."""

@@ -58,7 +58,7 @@ Answer = TypeVar("Answer")
 
 
 class RecordsService(record_pb2_grpc.RecordsServicer):
-    """Reads work on every node that is not drained; writes need the leader."""
+    """Reads work on every node whose gate admits them; writes need the leader."""
 
     def __init__(
         self,

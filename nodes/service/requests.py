@@ -61,6 +61,8 @@ CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
 # The maximum number of seconds for a call without a deadline, or with a longer one.
 LONGEST_WAIT_S = 10.0
 _RETRY_MS = 100
+# A scan or a view is long after this many seconds. Backups prefer a node without long ones.
+_LONG_READ_S = 0.2
 # One task checks for all readers. The entries that they wait for take longer than this to pass through the log.
 _LOOK_S = 0.005
 # The clocks of the majority are asked this often. In between, the log clock continues by itself.
@@ -107,7 +109,8 @@ class ClientCalls:
         max_scans: int,
     ) -> None:
         self.gate = gate
-        self.scanning = 0
+        # When each running scan or view began, in seconds of the monotonic clock.
+        self.scans: dict[ReadCall, float] = {}
         self.max_scans = max_scans
         # The running reads, by the timeout that can end them.
         self.reads: set[asyncio.Timeout] = set()
@@ -116,6 +119,11 @@ class ClientCalls:
         self._others = others
         self._has_leader = has_leader
         self._on_damage = on_damage
+
+    def count_long_reads(self) -> int:
+        """Return the number of scans and views that have been open for more than a moment."""
+        now_s = time.monotonic()
+        return sum(now_s - began_s >= _LONG_READ_S for began_s in self.scans.values())
 
     def check_cluster(self, context: Context) -> None:
         """Check that the caller means this cluster.
@@ -197,11 +205,12 @@ class ReadCall:
     async def __aenter__(self) -> float:
         calls = self._calls
         calls.check_cluster(self._context)
-        if self._scan and calls.scanning >= calls.max_scans:
-            raise calls.overloaded(calls.scanning)
+        if self._scan and len(calls.scans) >= calls.max_scans:
+            raise calls.overloaded(len(calls.scans))
         if self._gated and not calls.gate.enter():
             raise calls.refusal()
-        calls.scanning += self._scan
+        if self._scan:
+            calls.scans[self] = time.monotonic()
         calls.reads.add(self._scope)
         await self._scope.__aenter__()
         return time_left(self._context)
@@ -218,7 +227,7 @@ class ReadCall:
             if isinstance(error, DamagedStore | DiskFailed):
                 raise calls.damaged(error) from error
         finally:
-            calls.scanning -= self._scan
+            calls.scans.pop(self, None)
             calls.reads.discard(self._scope)
             if self._gated:
                 calls.gate.leave()

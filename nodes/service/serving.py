@@ -6,6 +6,10 @@ A node that can no longer follow the log also changes from SERVING to CATCHING_U
 through CATCHING_UP, so it never serves before it has the entries that it missed. The names of the states are those of
 `ServingState` in proto/quiesce/v1/node.proto.
 
+The state says where clients should send new calls: health checks pass only in SERVING. `ServingGate.admits` says
+whether a read that arrives is answered. The two differ only because of a soft drain, the drain of a backup. It ends no
+read and refuses none, so the node is DRAINED at once. See docs/decisions/0091-a-backup-drains-softly.md.
+
 The leader's decisions on other nodes are here too: which node can be drained, and which can get a vote.
 """
 
@@ -34,10 +38,11 @@ class Serving(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class LeaseTaken:
-    """This node is drained in the applied state, under the lease of `epoch`."""
+    """This node is drained in the applied state, under the lease of `epoch`. A `soft` drain refuses no read."""
 
     epoch: int
     why: str
+    soft: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +103,7 @@ class ServingGate:
     Args:
         clock_ms: returns Unix milliseconds, for the history.
         monotonic: returns seconds, for the grace period of running reads.
-        grace_s: how long running reads may continue when the node is drained.
+        grace_s: how long running reads may continue when the node is stopped, or drained but not softly.
         state: the initial state. CATCHING_UP starts catch-up number 1.
     """
 
@@ -117,6 +122,9 @@ class ServingGate:
         self.attempt = 1
         self.epoch: int | None = None
         self.stopping = False
+        # Whether a read may begin. Only a successful catch-up sets it.
+        self.admits = state is Serving.SERVING
+        self._soft = False
         self.history: deque[Change] = deque(maxlen=_HISTORY)
         self._clock_ms = clock_ms
         self._monotonic = monotonic
@@ -126,12 +134,12 @@ class ServingGate:
 
     @property
     def open(self) -> bool:
-        """Whether a read may begin."""
+        """Whether clients should send new calls to this node."""
         return self.state is Serving.SERVING
 
     def enter(self) -> bool:
         """Count a new read. Return False if it must not begin."""
-        if self.state is not Serving.SERVING:
+        if not self.admits:
             return False
         self.running += 1
         return True
@@ -147,8 +155,8 @@ class ServingGate:
         match event:
             case Stopping():
                 return self._stop()
-            case LeaseTaken(epoch, why):
-                return self._take(epoch, why)
+            case LeaseTaken(epoch, why, soft):
+                return self._take(epoch, why, soft=soft)
             case LeaseEnded():
                 return self._end()
             case CaughtUp(attempt):
@@ -158,11 +166,22 @@ class ServingGate:
             case ServingTick():
                 return self._tick()
 
-    def _take(self, epoch: int, why: str) -> list[ServingEffect]:
+    def _take(self, epoch: int, why: str, *, soft: bool) -> list[ServingEffect]:
         if self.stopping or self.epoch == epoch:
             return []
-        self.epoch = epoch
-        return self._close(why)
+        self.epoch, self._soft = epoch, soft
+        return self._drain_softly(why) if soft else self._close(why)
+
+    def _drain_softly(self, why: str) -> list[ServingEffect]:
+        effects = [ServingEffect.STOP_SERVING] if self.open else []
+        self._cut_at = None
+        self._enter_state(Serving.DRAINING, why)
+        self._enter_state(Serving.DRAINED, why)
+        if not self.admits:
+            # The node has just started, is behind, or had a hard drain until now.
+            self.attempt += 1
+            effects.append(ServingEffect.CATCH_UP)
+        return effects
 
     def _end(self) -> list[ServingEffect]:
         if self.stopping or self.epoch is None:
@@ -176,18 +195,25 @@ class ServingGate:
     def _serve(self, attempt: int) -> list[ServingEffect]:
         # This is the answer to an earlier catch-up. The node has been drained since, so it may have missed entries
         # again.
-        if self.state is not Serving.CATCHING_UP or attempt != self.attempt:
+        if attempt != self.attempt:
+            return []
+        if self.stopping or (self.epoch is not None and not self._soft):
+            return []
+        self.admits = True
+        if self.state is not Serving.CATCHING_UP:
             return []
         self._enter_state(Serving.SERVING, "caught up")
         return [ServingEffect.START_SERVING]
 
     def _fall_behind(self, why: str) -> list[ServingEffect]:
-        if self.state is not Serving.SERVING:
+        if not self.admits:
             return []
+        was_open = self.open
         self.attempt += 1
         # Running reads continue, because their views are complete.
-        self._enter_state(Serving.CATCHING_UP, why)
-        return [ServingEffect.STOP_SERVING, ServingEffect.CATCH_UP]
+        self.admits = False
+        self._enter_state(Serving.CATCHING_UP if self.epoch is None else Serving.DRAINED, why)
+        return [ServingEffect.STOP_SERVING, ServingEffect.CATCH_UP] if was_open else [ServingEffect.CATCH_UP]
 
     def _stop(self) -> list[ServingEffect]:
         if self.stopping:
@@ -197,6 +223,7 @@ class ServingGate:
 
     def _close(self, why: str) -> list[ServingEffect]:
         was_open = self.open
+        self.admits = False
         self._cut_at = self._monotonic() + self._grace_s
         self._enter_state(Serving.DRAINING, why)
         self._settle()

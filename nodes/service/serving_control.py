@@ -6,6 +6,7 @@ It also advances log time while a lease exists, and keeps leadership away from a
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 
 import structlog
@@ -25,7 +26,7 @@ from nodes.service.serving import (
     Voter,
 )
 from nodes.state import ReplicatedState
-from nodes.state.leases import LeaseId
+from nodes.state.leases import LeaseId, drained_node
 from quiesce.errors import QuiesceError
 from quiesce.failpoints import reach
 from quiesce.v1 import node_pb2, peer_pb2
@@ -75,6 +76,8 @@ class ServingControl:
         self._set_health = set_health
         self._on_lease = on_lease
         self._wake = asyncio.Event()
+        # Pulsed when another node is drained than before, and when this node stops.
+        self._drain_changed = asyncio.Event()
         self._tasks: asyncio.TaskGroup
         self._catching_up: asyncio.Task[None] | None = None
         self._epoch: int | None = None
@@ -108,7 +111,19 @@ class ServingControl:
     @property
     def drained(self) -> int | None:
         """The node that is drained under a lease, or None."""
-        return self.lease.node_id if self.lease is not None and not self.lease.keep_serving else None
+        return drained_node(self.lease) or None
+
+    async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
+        """Wait until the drained node is not `drained_node_id` (0: none), this node stops, or `timeout_s` is over."""
+        self.look()
+        if drained_node(self.lease) == drained_node_id and not self._gate.stopping:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._drain_changed.wait()
+
+    def _wake_drain_watchers(self) -> None:
+        self._drain_changed.set()
+        self._drain_changed.clear()
 
     @property
     def reluctant(self) -> bool:
@@ -132,6 +147,7 @@ class ServingControl:
     def stop_serving(self) -> None:
         """Refuse new reads for good, because the daemon is stopping."""
         self._step(Stopping())
+        self._wake_drain_watchers()
         self._wake.set()
 
     async def give_leadership_away(self, timeout_s: float) -> None:
@@ -189,6 +205,8 @@ class ServingControl:
     def look(self) -> None:
         """Read the lease from the applied state."""
         applied = self._state.store.state
+        if drained_node(applied.lease) != drained_node(self.lease):
+            self._wake_drain_watchers()
         self.lease = applied.lease
         self._clock.observe(applied.log_time_ms)
         mine = self.lease if self.drained == self._node_id else None
@@ -204,8 +222,8 @@ class ServingControl:
         else:
             self._set_priority()
             reach("node.lease.taken")
-            _log.info("drained", epoch=mine.epoch, owner=mine.owner, reason=mine.reason)
-            self._step(LeaseTaken(mine.epoch, f"{mine.reason}, for {mine.owner}"))
+            _log.info("drained", epoch=mine.epoch, owner=mine.owner, reason=mine.reason, soft=mine.soft)
+            self._step(LeaseTaken(mine.epoch, f"{mine.reason}, for {mine.owner}", mine.soft))
 
     def _step(self, event: Event) -> None:
         before = self._gate.state

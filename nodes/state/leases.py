@@ -10,6 +10,8 @@ from quiesce.text import exact_duration_text, time_text
 from quiesce.v1.node_pb2 import DrainRequest, RenewDrainRequest, ReplicaLease
 
 MAX_TTL_MS = 24 * 3_600_000
+# From this level on, a lease may be soft: see docs/decisions/0091.
+SOFT_DRAIN_LEVEL = 3
 
 
 def granted(held: ReplicaLease | None, request: DrainRequest, *, epoch: int, now_ms: int) -> ReplicaLease:
@@ -33,6 +35,7 @@ def granted(held: ReplicaLease | None, request: DrainRequest, *, epoch: int, now
         epoch=epoch,
         fence=epoch,
         keep_serving=request.keep_serving,
+        soft=request.soft,
     )
 
 
@@ -84,6 +87,11 @@ def check_fence(held: ReplicaLease, fence: int) -> ReplicaLease:
     if (fence or held.epoch) != (held.fence or held.epoch):
         raise LeaseLost(epoch=held.epoch)
     return held
+
+
+def drained_node(lease: ReplicaLease | None) -> int:
+    """Return the id of the node that a lease drains; 0: none."""
+    return 0 if lease is None or lease.keep_serving else lease.node_id
 
 
 def expired(held: ReplicaLease | None, now_ms: int) -> bool:

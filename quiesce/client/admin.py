@@ -162,18 +162,25 @@ class Admin:
         return list(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
 
     async def drain(
-        self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False
+        self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False, soft: bool = False
     ) -> ReplicaLease:
         """Drain a node for at most `ttl_ms` milliseconds.
 
         With `keep_serving` the node is not drained. The lease then only lets its owner use the node's checkpoint.
+        With `soft` clients avoid the node, but it ends no read and answers new calls, as during a backup.
 
         Raises:
-            LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
+            LeaseInUse, ClusterDegraded, UnknownNode, LevelTooLow: the lease was refused.
             OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
         """
         request = arguments.message(
-            node_pb2.DrainRequest, node_id=node_id, owner=owner, reason=reason, ttl_ms=ttl_ms, keep_serving=keep_serving
+            node_pb2.DrainRequest,
+            node_id=node_id,
+            owner=owner,
+            reason=reason,
+            ttl_ms=ttl_ms,
+            keep_serving=keep_serving,
+            soft=soft,
         )
         return await self._calls.change(lambda node: node.node.Drain, request, "the drain", Repetition.TWICE)
 

@@ -1,12 +1,14 @@
 """Sends each call to a suitable node, and retries on other nodes until it succeeds or its time is over.
 
 `Attempts` decides how long an attempt may take, whether to retry, and which error to raise at the end. `Discovery`
-finds the members, and probes nodes that do not serve until they serve again. `quiesce.client.routing` chooses the node.
+finds the members, follows which of them is drained, and probes nodes that do not serve until they serve again.
+`quiesce.client.routing` chooses the node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +19,7 @@ from typing import TYPE_CHECKING
 from quiesce.client.combining import Departures
 from quiesce.client.connections import Answer, Connection, Connections, Request, split_addresses
 from quiesce.client.routing import (
+    DrainSeen,
     Event,
     MembersSeen,
     NodeAnswered,
@@ -382,6 +385,10 @@ FIRST_PROBE_S = 0.2
 LAST_PROBE_S = 2.0
 # A client that makes calls asks for the members at least this often.
 REFRESH_S = 5.0
+# A node answers WatchDrain after this time at the latest. It is less than REFRESH_S, so the answer replaces that call.
+DRAIN_WAIT_S = 4.0
+# A client without calls for this time stops following drains, so that it costs the nodes nothing.
+IDLE_S = 30.0
 CLUSTER_KEY = "quiesce-cluster-id"
 
 
@@ -395,11 +402,14 @@ class Discovery:
         self._seeds = list(routing.seeds)
         self._asking: asyncio.Task[QuiesceError | None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._seen_s = 0.0
+        self._following: asyncio.Task[None] | None = None
+        # Set while `_following` runs, after the members were requested for the first time.
+        self._drain_known = asyncio.Event()
+        self._seen_s = self._used_s = 0.0
         self.cluster_id: str | None = None
 
     async def ready(self, attempts: Attempts) -> None:
-        """Wait until the members are known, or until the call has no time left.
+        """Wait until the members and the drained node are known, or until the call has no time left.
 
         Raises:
             NoAnswer: no node answered.
@@ -421,6 +431,43 @@ class Discovery:
             await attempts.pause()
         if known is None:
             attempts.asked.clear()
+        self._used_s = time.monotonic()
+        if self._following is None or self._following.done():
+            self._following = asyncio.create_task(self._follow_drains(refresh=known is not None))
+        if known is not None and not self._drain_known.is_set():
+            # Without an answer the call continues: at worst it reaches the drained node.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(attempts.remaining_s(self._used_s) / 4):
+                    await self._drain_known.wait()
+
+    async def _follow_drains(self, *, refresh: bool) -> None:
+        """Keep a call of WatchDrain open until the client is idle. With `refresh`, first ask for the members.
+
+        A node that a backup drains refuses no call, so a refusal cannot tell the client to avoid it.
+        """
+        try:
+            if refresh:
+                await self._discover(self._all_nodes())
+            self._drain_known.set()
+            request = node_pb2.WatchDrainRequest(wait_ms=int(DRAIN_WAIT_S * 1000))
+            failures = 0
+            while time.monotonic() - self._used_s < IDLE_S:
+                # The leader learns of a drain first.
+                leader = self._routing.leader
+                address = leader if leader and not failures else self._random.choice(self._routing.addresses)
+                try:
+                    members = await self._connections.call(
+                        address, lambda node: node.node.WatchDrain, request, "watching for a drain", 2 * DRAIN_WAIT_S
+                    )
+                    self.take(members)
+                except QuiesceError:
+                    # The node is down or overloaded, or its version lacks the method.
+                    await asyncio.sleep(min(FIRST_PROBE_S * 2**failures, LAST_PROBE_S))
+                    failures = min(failures + 1, 10)
+                else:
+                    request.drained_node_id, failures = members.drained_node_id, 0
+        finally:
+            self._drain_known.clear()
 
     def keep_up(self) -> None:
         """Ask for the members in the background if they may have changed.
@@ -443,7 +490,7 @@ class Discovery:
 
     async def close(self) -> None:
         """Cancel the background tasks."""
-        tasks = [task for task in (self._asking, self._watching) if task is not None]
+        tasks = [task for task in (self._asking, self._watching, self._following) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -497,6 +544,7 @@ class Discovery:
         members = tuple((member.node_id, member.address) for member in seen.members)
         self._seen_s = time.monotonic()
         self._routing.step(MembersSeen(members, seen.leader_id, frozenset(seen.removed_node_ids)), self._seen_s)
+        self._routing.step(DrainSeen(seen.drained_node_id, seen.applied_index), self._seen_s)
 
     async def _watch(self) -> None:
         pause_s, before = FIRST_PROBE_S, frozenset[str]()

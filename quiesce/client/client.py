@@ -288,8 +288,8 @@ class AsyncClient:
 
         Raises:
             InvalidStatement, WrongParameters, UnknownClass, ...: the query cannot be answered.
-            OutOfService, NoAnswer, ScanStalled: the node was drained, failed, or waited too long for the next read,
-                after it had delivered rows. Before the first row, the client repeats the query.
+            OutOfService, NoAnswer, ScanStalled: the node was stopped, was drained by an operator, failed, or waited too
+                long for the next read, after it had delivered rows. Before the first row, the client repeats the query.
         """
         # The SQL engine takes long to import.
         from quiesce.client.statements import StatementThread, query

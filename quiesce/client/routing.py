@@ -37,6 +37,14 @@ class MembersSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class DrainSeen:
+    """A node reported which node is drained (0: none) at a log index."""
+
+    node_id: int
+    log_index: int
+
+
+@dataclass(frozen=True, slots=True)
 class NodeAnswered:
     """A node answered. The answer may be an error that the request itself caused."""
 
@@ -65,7 +73,8 @@ class NodeNotServing:
     address: str
 
 
-Event = MembersSeen | NodeAnswered | NodeFailed | NodeNotLeading | NodeNotServing
+Event = MembersSeen | DrainSeen | NodeAnswered | NodeFailed | NodeNotLeading | NodeNotServing
+_NO_DRAIN = DrainSeen(0, 0)
 
 
 @dataclass(slots=True)
@@ -92,6 +101,9 @@ class Routing:
     _peers: dict[str, _Peer] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
     _turn: int = 0
+    # The latest report. Like a failure, it counts for BLOCK_S seconds unless it is repeated.
+    _drain: DrainSeen = _NO_DRAIN
+    _drain_until: float = 0.0
 
     def __post_init__(self) -> None:
         self._peers = {address: _Peer() for address in self.seeds}
@@ -119,6 +131,8 @@ class Routing:
                 if removed >= self._removed:
                     self._removed = removed
                     self._see_members(members, leader_id)
+            case DrainSeen() if event.log_index >= self._drain.log_index:
+                self._drain, self._drain_until = event, now_s + BLOCK_S
             case NodeAnswered(address):
                 if peer := self._peers.get(address):
                     peer.failed_until = 0.0
@@ -144,6 +158,10 @@ class Routing:
         if to is To.LEADER and leader is not None and leader.failed_until <= now_s:
             return self.leader if self.leader not in tried else None
         candidates = [address for address, peer in self._peers.items() if peer.blocked_until(to) <= now_s]
+        if now_s < self._drain_until and len(candidates) > 1:
+            # The drained node stays a candidate if it is the last one, because it answers during a backup.
+            drained = self._addresses.get(self._drain.node_id)
+            candidates = [address for address in candidates if address != drained]
         if not candidates:
             # No node is known to serve. Try the node that failed the longest time ago, because it may have recovered.
             candidates = [

@@ -264,8 +264,8 @@ class ClientView:
 class NodeView:
     """One state of a database, which a node keeps open for this client. All reads see this state.
 
-    It ends if the node fails, is drained for longer than its grace period, or gets no read for a minute. Then reads
-    raise the reason, and `lost` has it.
+    It ends if the node fails, stops, is drained by an operator, or gets no read for a minute. Then reads raise the
+    reason, and `lost` has it. A backup does not end it.
     """
 
     @classmethod

@@ -109,7 +109,7 @@ class Job(_message.Message):
       choose      a replica can be backed up
       transfer    another node leads; only if the chosen replica leads and is to be drained
       acquire     the lease on the replica
-      drain       the replica has finished its running calls; only if it is drained
+      drain       the replica reports that it is drained; only if it is to be drained
       propose     the checkpoint command is in the log: its log position is that of the snapshot
       checkpoint  the replica has its checkpoint at this log position
       snapshot    the pages are in the repository, and the other replicas are verified

@@ -48,11 +48,11 @@ class _ServingStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServingS
     SERVING_STATE_SERVING: _ServingState.ValueType  # 1
     """Serves clients."""
     SERVING_STATE_DRAINING: _ServingState.ValueType  # 2
-    """Is being drained: running calls finish, new calls are refused."""
+    """Is being drained: running calls finish, new calls are refused. A soft drain leaves this state at once."""
     SERVING_STATE_DRAINED: _ServingState.ValueType  # 3
-    """Is drained: no calls run."""
+    """Is drained: no calls run. After a soft drain, calls still run and are answered, but clients should use other nodes."""
     SERVING_STATE_CATCHING_UP: _ServingState.ValueType  # 4
-    """No longer drained, but behind the log. It serves after it has caught up."""
+    """No longer drained, but behind the log. It serves after it has caught up. After a soft drain, it answers meanwhile."""
     SERVING_STATE_AWAITING_RESTORE: _ServingState.ValueType  # 5
     """Waits for a restore."""
 
@@ -62,11 +62,11 @@ SERVING_STATE_UNSPECIFIED: ServingState.ValueType  # 0
 SERVING_STATE_SERVING: ServingState.ValueType  # 1
 """Serves clients."""
 SERVING_STATE_DRAINING: ServingState.ValueType  # 2
-"""Is being drained: running calls finish, new calls are refused."""
+"""Is being drained: running calls finish, new calls are refused. A soft drain leaves this state at once."""
 SERVING_STATE_DRAINED: ServingState.ValueType  # 3
-"""Is drained: no calls run."""
+"""Is drained: no calls run. After a soft drain, calls still run and are answered, but clients should use other nodes."""
 SERVING_STATE_CATCHING_UP: ServingState.ValueType  # 4
-"""No longer drained, but behind the log. It serves after it has caught up."""
+"""No longer drained, but behind the log. It serves after it has caught up. After a soft drain, it answers meanwhile."""
 SERVING_STATE_AWAITING_RESTORE: ServingState.ValueType  # 5
 """Waits for a restore."""
 Global___ServingState: _TypeAlias = ServingState  # noqa: Y015
@@ -142,6 +142,8 @@ class NodeStatus(_message.Message):
     SUPPORTED_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
+    LONG_READS_FIELD_NUMBER: _builtins.int
+    ALLOWS_SOFT_DRAIN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     address: _builtins.str
@@ -163,6 +165,10 @@ class NodeStatus(_message.Message):
     """The highest level that this node supports. 0: version 0.1.0, whose level is 1."""
     clock_ms: _builtins.int
     """The clock of this node when it answered, in Unix milliseconds. 0: not known, from an older version."""
+    long_reads: _builtins.int
+    """The scans and views that have been open on this node for more than a moment."""
+    allows_soft_drain: _builtins.bool
+    """The level of the cluster allows `soft` in a DrainRequest."""
     @_builtins.property
     def lease(self) -> Global___ReplicaLease: ...
     @_builtins.property
@@ -202,10 +208,12 @@ class NodeStatus(_message.Message):
         supported_level: _builtins.int = ...,
         cluster_level: Global___ClusterLevel | None = ...,
         clock_ms: _builtins.int = ...,
+        long_reads: _builtins.int = ...,
+        allows_soft_drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "commit_index", b"commit_index", "disk", b"disk", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "commit_index", b"commit_index", "disk", b"disk", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -389,6 +397,30 @@ class ListMembersRequest(_message.Message):
 Global___ListMembersRequest: _TypeAlias = ListMembersRequest  # noqa: Y015
 
 @_typing.final
+class WatchDrainRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRAINED_NODE_ID_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    drained_node_id: _builtins.int
+    """The drained node that the caller knows. 0: none."""
+    wait_ms: _builtins.int
+    """The longest wait, at most 10 s. 0: answer at once."""
+    def __init__(
+        self,
+        *,
+        drained_node_id: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drained_node_id", b"drained_node_id", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchDrainRequest: _TypeAlias = WatchDrainRequest  # noqa: Y015
+
+@_typing.final
 class MemberList(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -397,9 +429,17 @@ class MemberList(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     REMOVED_NODE_IDS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    DRAINED_NODE_ID_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
     cluster_id: _builtins.str
+    drained_node_id: _builtins.int
+    """Send new calls to other nodes than this one. 0: no node is drained."""
+    applied_index: _builtins.int
+    """The log index at which `drained_node_id` was read. Of two answers, the one with the greater index is right.
+    0: from a version that does not report the drained node.
+    """
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -416,10 +456,12 @@ class MemberList(_message.Message):
         cluster_id: _builtins.str = ...,
         removed_node_ids: _abc.Iterable[_builtins.int] | None = ...,
         level: Global___ClusterLevel | None = ...,
+        drained_node_id: _builtins.int = ...,
+        applied_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -564,6 +606,7 @@ class ReplicaLease(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     KEEP_SERVING_FIELD_NUMBER: _builtins.int
+    SOFT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     owner: _builtins.str
     reason: _builtins.str
@@ -578,6 +621,8 @@ class ReplicaLease(_message.Message):
     """The log index at which the current owner got the lease, or took it over. Requests with an older fence are refused."""
     keep_serving: _builtins.bool
     """The node is not drained. The lease only determines whose checkpoint may be used, and by which job."""
+    soft: _builtins.bool
+    """As in DrainRequest. It stays the same if the lease moves."""
     def __init__(
         self,
         *,
@@ -589,10 +634,11 @@ class ReplicaLease(_message.Message):
         epoch: _builtins.int = ...,
         fence: _builtins.int = ...,
         keep_serving: _builtins.bool = ...,
+        soft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "fence", b"fence", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquired_ms", b"acquired_ms", "epoch", b"epoch", "expires_ms", b"expires_ms", "fence", b"fence", "keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -607,6 +653,7 @@ class DrainRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     KEEP_SERVING_FIELD_NUMBER: _builtins.int
+    SOFT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     owner: _builtins.str
     reason: _builtins.str
@@ -615,6 +662,10 @@ class DrainRequest(_message.Message):
     """The lease ends after this time if it is not renewed. 1 s to 24 h."""
     keep_serving: _builtins.bool
     """Do not drain the node. Such a lease is also granted if the cluster is degraded, because no node stops serving."""
+    soft: _builtins.bool
+    """The drain of a backup: health checks fail, but the node ends no read and answers new calls. Otherwise it refuses new
+    reads, and ends running ones after its `drain_grace`. Needs cluster level 3.
+    """
     def __init__(
         self,
         *,
@@ -623,10 +674,11 @@ class DrainRequest(_message.Message):
         reason: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
         keep_serving: _builtins.bool = ...,
+        soft: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_serving", b"keep_serving", "node_id", b"node_id", "owner", b"owner", "reason", b"reason", "soft", b"soft", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,6 +52,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ListMembersRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
                 _registered_method=True)
+        self.WatchDrain = channel.unary_unary(
+                '/quiesce.v1.Node/WatchDrain',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.WatchDrainRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+                _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/quiesce.v1.Node/TransferLeadership',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.TransferLeadershipRequest.SerializeToString,
@@ -157,6 +162,14 @@ class NodeServicer:
 
     def ListMembers(self, request, context):
         """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchDrain(self, request, context):
+        """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
+        repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,6 +312,11 @@ def add_NodeServicer_to_server(servicer, server):
             'ListMembers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListMembers,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.ListMembersRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
+            ),
+            'WatchDrain': grpc.unary_unary_rpc_method_handler(
+                    servicer.WatchDrain,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.WatchDrainRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
@@ -446,6 +464,33 @@ class Node:
             target,
             '/quiesce.v1.Node/ListMembers',
             quiesce_dot_v1_dot_node__pb2.ListMembersRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchDrain(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/WatchDrain',
+            quiesce_dot_v1_dot_node__pb2.WatchDrainRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
             options,
             channel_credentials,

@@ -45,6 +45,10 @@ class NodeStub:
     """Returns the state of this node."""
     ListMembers: _grpc.UnaryUnaryMultiCallable[_node_pb2.ListMembersRequest, _node_pb2.MemberList]
     """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+    WatchDrain: _grpc.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]
+    """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
+    repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+    """
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]
@@ -109,6 +113,10 @@ class NodeAsyncStub(NodeStub):
     """Returns the state of this node."""
     ListMembers: _aio.UnaryUnaryMultiCallable[_node_pb2.ListMembersRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+    WatchDrain: _aio.UnaryUnaryMultiCallable[_node_pb2.WatchDrainRequest, _node_pb2.MemberList]  # type: ignore[assignment]
+    """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
+    repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+    """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
     AddNode: _aio.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
@@ -182,6 +190,16 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
         """Returns the members, and the id of the leader. Any node answers, so a client finds the leader with this call."""
+
+    @_abc_1.abstractmethod
+    def WatchDrain(
+        self,
+        request: _node_pb2.WatchDrainRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
+        """Like ListMembers, but answers when another node is drained than the caller knows, or after `wait_ms`. A client that
+        repeats this call learns of a drain at once. Refused with OVERLOADED if too many of these calls wait.
+        """
 
     @_abc_1.abstractmethod
     def TransferLeadership(

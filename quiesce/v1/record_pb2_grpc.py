@@ -164,8 +164,8 @@ class RecordsServicer:
 
         The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
         fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-        OUT_OF_SERVICE if the node stops serving, and with DEADLINE_EXCEEDED after a day. Then reads of the view fail with
-        VIEW_CLOSED.
+        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
+        view fail with VIEW_CLOSED. A backup does not end it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -70,8 +70,8 @@ class RecordsStub:
 
     The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
     fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-    OUT_OF_SERVICE if the node stops serving, and with DEADLINE_EXCEEDED after a day. Then reads of the view fail with
-    VIEW_CLOSED.
+    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
+    view fail with VIEW_CLOSED. A backup does not end it.
     """
 
 @_typing.type_check_only
@@ -116,8 +116,8 @@ class RecordsAsyncStub(RecordsStub):
 
     The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
     fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-    OUT_OF_SERVICE if the node stops serving, and with DEADLINE_EXCEEDED after a day. Then reads of the view fail with
-    VIEW_CLOSED.
+    OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
+    view fail with VIEW_CLOSED. A backup does not end it.
     """
 
 class RecordsServicer(metaclass=_abc_1.ABCMeta):
@@ -207,8 +207,8 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
 
         The view exists as long as this call: there is one answer, then the call stays open until the client cancels it. It
         fails with SCAN_STALLED if no read uses the view for a minute (setting `scan_stall` of the node), with
-        OUT_OF_SERVICE if the node stops serving, and with DEADLINE_EXCEEDED after a day. Then reads of the view fail with
-        VIEW_CLOSED.
+        OUT_OF_SERVICE if the node stops or an operator drains it, and with DEADLINE_EXCEEDED after a day. Then reads of the
+        view fail with VIEW_CLOSED. A backup does not end it.
         """
 
 def add_RecordsServicer_to_server(servicer: RecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

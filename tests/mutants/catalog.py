@@ -605,6 +605,27 @@ self._working.sessions._sessions = sessions._sessions
         changes={"page << PAGE_SHIFT": "page"},
     ),
     Mutant(
+        "a-backup-drains-hard",
+        breaks="P2: a backup stops an UPDATE in the middle",
+        kill="pytest tests/scenarios/test_backup_unnoticed.py -k update_finishes",
+        where="nodes.state.leases:granted",
+        changes={"request.soft": "False"},
+    ),
+    Mutant(
+        "a-returning-node-refuses-reads",
+        breaks="P2: reads fail while a replica returns to service after a backup",
+        kill="pytest tests/unit/nodes/service/test_draining.py",
+        where="nodes.service.serving:ServingGate.enter",
+        changes={"not self.admits": "not self.admits or self.state is Serving.CATCHING_UP"},
+    ),
+    Mutant(
+        "clients-do-not-watch-drains",
+        breaks="P2: the library keeps sending calls to the drained replica",
+        kill="pytest tests/scenarios/test_backup_unnoticed.py -k no_new_call",
+        where="quiesce.client.calls:Discovery._follow_drains",
+        changes={"self.take(members)": "pass"},
+    ),
+    Mutant(
         "moves-without-a-fence",
         breaks="a coordinator that was taken over still moves the lease",
         kill="pytest tests/unit/nodes/state/test_leases.py",

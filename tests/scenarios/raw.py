@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import Any, Self, TypeVar, cast
@@ -47,12 +48,14 @@ class _Identified:
 
 
 @contextlib.contextmanager
-def blocking_channel(address: str) -> Iterator[grpc.Channel]:
+def blocking_channel(address: str, *, service_config: Mapping[str, Any] | None = None) -> Iterator[grpc.Channel]:
     """Open a channel for blocking calls that present the certificate of the tests."""
     credentials = tls.channel_credentials()
     options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1)]
+    if service_config:
+        options.append(("grpc.service_config", json.dumps(service_config)))
     opened = (
-        grpc.insecure_channel(address)
+        grpc.insecure_channel(address, options=options)
         if credentials is None
         else grpc.secure_channel(address, credentials, options=options)
     )

@@ -260,6 +260,7 @@ class FakeCluster(FakeDocuments):
             applied_index=1_000,
             log_time_ms=self.log_time(),
             lease=held,
+            allows_soft_drain=True,
             members=self._members(),
             checkpoints=[e for e, nodes in self.checkpoints.items() if node_id in nodes],
             history=[node_pb2.StateChange(state=node_pb2.SERVING_STATE_SERVING, at_ms=1, reason="caught up")],
@@ -293,7 +294,7 @@ class FakeCluster(FakeDocuments):
         return [(m, down if m.node_id in self.down else self._status(m.node_id)) for m in self._members()]
 
     async def drain(
-        self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False
+        self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False, soft: bool = False
     ) -> ReplicaLease:
         self._called("drain")
         if held := self._held():
@@ -308,6 +309,7 @@ class FakeCluster(FakeDocuments):
             expires_ms=now + ttl_ms,
             epoch=self.epoch,
             keep_serving=keep_serving,
+            soft=soft,
         )
         (self.kept_serving if keep_serving else self.drained).append(node_id)
         return self.lease

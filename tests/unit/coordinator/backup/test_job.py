@@ -56,6 +56,10 @@ def cluster(**changes: dict[str, object]) -> ClusterSurvey:
         # A lag of a moment does not outweigh whose turn it is.
         (cluster(n2={"match_index": 9_999}), {"last_used": 3}, 2),
         (cluster(n2={"serving": False}), {}, 3),
+        # Long reads count after the operator's priority, and never make the leader the better choice.
+        (cluster(n2={"long_reads": 1}), {"last_used": 3}, 3),
+        (cluster(n2={"long_reads": 2}, n3={"long_reads": 1}), {}, 3),
+        (cluster(n2={"long_reads": 1, "backup_priority": 1}), {}, 2),
         (cluster(), {"tried": {2}}, 3),
         (cluster(), {"tried": {2, 3}}, 1),
         (cluster(), {"node_id": 1}, 1),
@@ -108,6 +112,17 @@ def test_chooses(survey: ClusterSurvey, arguments: dict[str, object], chosen: in
 def test_refuses(survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str) -> None:
     with pytest.raises(error, match=said):
         choose(survey, ReplicaCriteria(drain=Drain.ALWAYS, **arguments))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("drain", "drained"), [(Drain.AUTO, False), (Drain.ALWAYS, True)])
+@pytest.mark.parametrize("patient", [False, True])
+def test_only_always_drains_if_the_level_allows_no_soft_drain(drain: Drain, drained: bool, patient: bool) -> None:
+    survey = replace(cluster(), allows_soft_drain=False)
+    assert choose(survey, ReplicaCriteria(drain=drain, patient=patient)).drain == drained
+
+
+def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
+    assert LeaseInUse(node_id=None, job_id="j1").message().startswith("Backup j1 is running.")
 
 
 def test_says_why() -> None:

@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -6,6 +8,7 @@ from nodes.service.requests import LogClock
 from nodes.service.serving import (
     MAX_TTL_MS,
     CaughtUp,
+    FellBehind,
     LeaseEnded,
     LeaseTaken,
     Serving,
@@ -107,6 +110,39 @@ def test_the_same_lease_twice_changes_nothing_and_a_new_one_is_a_new_drain():
     assert gate.history[-1].reason == "another"
 
 
+def test_soft_drain_neither_waits_for_reads_nor_refuses_them():
+    gate, time = serving()
+    gate.enter()
+    assert gate.step(LeaseTaken(7, "backup", soft=True)) == [ServingEffect.STOP_SERVING]
+    assert (gate.state, gate.open, gate.enter()) == (Serving.DRAINED, False, True)
+    time.now = 3_600
+    assert gate.step(ServingTick()) == []
+    assert gate.step(LeaseEnded()) == [ServingEffect.CATCH_UP]
+    assert (gate.state, gate.open, gate.enter()) == (Serving.CATCHING_UP, False, True)
+    assert gate.step(CaughtUp(gate.attempt)) == [ServingEffect.START_SERVING]
+
+
+def test_softly_drained_node_admits_reads_only_after_it_has_caught_up():
+    gate, _ = make()
+    for event in (LeaseTaken(7, "backup", soft=True), FellBehind("the disk is full")):
+        assert gate.step(event) == [ServingEffect.CATCH_UP]
+        assert not gate.enter()
+        assert gate.step(CaughtUp(gate.attempt)) == []
+        assert (gate.state, gate.enter()) == (Serving.DRAINED, True)
+
+
+@pytest.mark.parametrize("event", [Stopping(), LeaseTaken(8, "new disk")])
+def test_stop_or_hard_drain_after_a_soft_drain_refuses_and_cuts_reads(event):
+    gate, time = serving()
+    gate.step(LeaseTaken(7, "backup", soft=True))
+    gate.enter()
+    gate.step(event)
+    gate.step(CaughtUp(gate.attempt))
+    assert not gate.enter()
+    time.now = 5.0
+    assert gate.step(ServingTick()) == [ServingEffect.CUT_READS]
+
+
 def test_no_lease_to_end_is_no_event():
     gate, _ = serving()
     assert gate.step(LeaseEnded()) == []
@@ -159,6 +195,17 @@ def test_whatever_comes_it_never_reads_under_a_lease(events):
         assert not (gate.open and leased)
         assert not gate.open or gate.attempt in caught_up
         assert gate.state is not Serving.DRAINED or gate.running == 0
+
+
+@given(st.lists(EVENTS.filter(lambda event: not isinstance(event, str)), max_size=60))
+def test_soft_drains_never_refuse_or_cut_a_read(events):
+    gate, time = serving()
+    for event in events:
+        time.now += 6
+        effects = gate.step(replace(event, soft=True) if isinstance(event, LeaseTaken) else event)
+        assert ServingEffect.CUT_READS not in effects
+        assert gate.enter()
+        assert (gate.state is Serving.DRAINED) == (gate.epoch is not None)
 
 
 HEALTHY = {1: Voter(100, True), 2: Voter(100, True), 3: Voter(95, True)}

@@ -13,6 +13,7 @@ from nodes.service import members
 from nodes.service.members import ClusterMembers
 from nodes.service.serving import Voter
 from nodes.state import membership
+from nodes.store.metadata import StoreState
 from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
@@ -28,6 +29,7 @@ class Leader:
         nodes += [Membership.Node(node_id=node, address=f"h:{node}", learner=True) for node in learners]
         self.membership = Membership(nodes=nodes)
         self.level = ClusterLevel(level=1)
+        self.store = SimpleNamespace(state=StoreState())
         self.dead = set(dead)
         self.leads = True
         # Learners that have never received anything.

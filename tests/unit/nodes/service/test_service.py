@@ -110,7 +110,7 @@ async def test_too_many_scans_leave_room_for_reads():
                 pass
         async with calls.read(Context()):
             pass
-    assert (calls.scanning, gate.running) == (0, 0)
+    assert (len(calls.scans), gate.running) == (0, 0)
 
 
 async def test_out_of_rotation_reads_are_sent_elsewhere_and_changes_go_on():

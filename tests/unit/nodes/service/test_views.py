@@ -68,7 +68,7 @@ async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: Node) -
     for read in (scanning, node.count(view)):
         with pytest.raises(ViewClosed):
             await asyncio.wait_for(read, 5)
-    assert (node.gate.running, node.calls.scanning) == (0, 0)
+    assert (node.gate.running, len(node.calls.scans)) == (0, 0)
 
 
 async def test_a_view_that_nobody_reads_ends(node: Node) -> None:
@@ -133,4 +133,4 @@ async def test_a_client_that_does_not_read_the_answer_gets_no_view(node: Node) -
 async def test_a_view_of_no_database_is_refused(node: Node) -> None:
     with pytest.raises(UnknownDatabase):
         await node.service.OpenView(record_pb2.OpenViewRequest(database="other"), Call())
-    assert (node.gate.running, node.calls.scanning) == (0, 0)
+    assert (node.gate.running, len(node.calls.scans)) == (0, 0)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from quiesce.client.calls import Attempts, Repetition
 from quiesce.client.routing import (
     BLOCK_S,
+    DrainSeen,
     Event,
     MembersSeen,
     NodeAnswered,
@@ -334,3 +335,21 @@ def test_invariants(seed: int, window: int) -> None:
         # The cluster keeps what lies above it.
         assert len([n for n in settled | open_ if n > through]) <= window
         assert 0 <= session.room <= window
+
+
+def test_drained_node_is_avoided_until_a_newer_report_or_until_no_other_node_is_left() -> None:
+    routing = Routing([A], Random(1))
+    routing.step(MembersSeen(MEMBERS, 1), 0.0)
+
+    def readers(now_s: float = 0.0) -> set[str | None]:
+        return {routing.choose(To.SERVING, now_s) for _ in range(6)}
+
+    routing.step(DrainSeen(2, log_index=10), 0.0)
+    routing.step(DrainSeen(0, log_index=9), 0.0)
+    assert readers() == {A, C}
+    assert readers(BLOCK_S) == {A, B, C}
+    routing.step(DrainSeen(3, log_index=11), 0.0)
+    assert readers() == {A, B}
+    routing.step(NodeFailed(A), 0.0)
+    routing.step(NodeFailed(B), 0.0)
+    assert readers() == {C}
