@@ -18,6 +18,7 @@ mod json;
 mod pattern;
 mod ready;
 mod record;
+mod reserved_keys;
 mod rows;
 mod scan;
 mod segment;
@@ -58,6 +59,8 @@ mod _native {
     use super::record::{
         created_records, created_sizes, doubtful_bodies, excessive_number, stored_records,
     };
+    #[pymodule_export]
+    use super::reserved_keys::{remove_invalid_keys, reserved_key_error};
     #[pymodule_export]
     use super::scan::pack_records;
     #[pymodule_export]

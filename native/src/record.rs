@@ -8,6 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
 use crate::json::{after_object, after_space};
+use crate::reserved_keys::reserved_key_error;
 use crate::wire::{delimited, Record};
 
 // Fields of WriteRequest, Operation and Create.
@@ -32,7 +33,7 @@ const EXPONENT_DIGITS: usize = 4;
 /// Returns the indexes of the bodies that need a slower check by the caller.
 ///
 /// These bodies may not be JSON objects in UTF-8, may have a number that is out of bounds, or may
-/// have a `@class` that is not a string.
+/// have an invalid reserved key.
 #[pyfunction]
 pub fn doubtful_bodies(bodies: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
     let mut doubtful = Vec::new();
@@ -233,6 +234,7 @@ fn is_plain(body: &[u8], class: Option<&[u8]>) -> bool {
             .is_some_and(|end| after_space(body, end) == body.len())
         && (class.is_none() || has_class.get())
         && excessive_number(body).is_none()
+        && reserved_key_error(body).is_none()
 }
 
 fn key(cluster: &[u8], position: u64) -> Vec<u8> {

@@ -148,8 +148,8 @@ def _write(working: WorkingState, request: WriteRequest, place: CommandPosition)
             return earlier
     encoded, outcome = canonical(request), Outcome()
     try:
-        schema = working.database(request.database)
-        write(Draft(working.pending), schema, request, encoded, place.index, outcome.write)
+        schema, level = working.database(request.database), working.state.level.level
+        write(Draft(working.pending), schema, request, encoded, place.index, outcome.write, level=level)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise

@@ -32,7 +32,7 @@ from quiesce.errors import (
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, entries_of, plan_index
-from quiesce.records.body import class_of
+from quiesce.records.body import class_of, strict_class_of
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION
 from quiesce.unicode import lower_case
 from quiesce.v1.record_pb2 import (
@@ -54,23 +54,32 @@ _Added = tuple[IndexPlan, list[bytes], list[bytes]]
 MAX_BYTES = 64 << 20
 # Added to the length of each key, because even a short key takes about 10 µs.
 KEY_BYTES = 64
+# From this level on, a document with an invalid reserved key is refused: see docs/decisions/0094.
+RESERVED_KEYS_LEVEL = 3
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _BLOB = RecordKind.RECORD_KIND_BLOB
 
 
 def write(
-    draft: Draft, schema: DatabaseSchema, request: WriteRequest, encoded: bytes, index: int, response: WriteResponse
+    draft: Draft,
+    schema: DatabaseSchema,
+    request: WriteRequest,
+    encoded: bytes,
+    index: int,
+    response: WriteResponse,
+    *,
+    level: int,
 ) -> None:
     """Apply a request to a draft, commit it, and fill the response. After an error, discard the draft and the response.
 
-    `encoded` has the operations of the request.
+    `encoded` has the operations of the request. `level` is the level of the cluster.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
             DatabaseImporting, DatabaseNotImporting, BatchTooLarge, EngineCluster.
     """
-    writer = _Writer(draft, schema, index, response)
+    writer = _Writer(draft, schema, index, response, level)
     if not writer.create_all(request, encoded):
         for operation in request.operations:
             writer.apply(operation)
@@ -80,13 +89,14 @@ def write(
 
 
 class _Writer:
-    def __init__(self, draft: Draft, schema: DatabaseSchema, index: int, response: WriteResponse) -> None:
+    def __init__(self, draft: Draft, schema: DatabaseSchema, index: int, response: WriteResponse, level: int) -> None:
         self.draft = draft
         self.schema = schema
         self.stamp = keys.STAMP.pack(index)
         self.response = response
         self.response.index = index
         self.indexes = IndexChanges()
+        self.check_body = strict_class_of if level >= RESERVED_KEYS_LEVEL else class_of
 
     def create_all(self, request: WriteRequest, encoded: bytes) -> bool:
         """Apply a request that only creates documents of one class without indexes and constraints.
@@ -163,7 +173,7 @@ class _Writer:
         if not schema.filling(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_exported(cluster)
-        positions, bodies, records = records_of(schema.id, fill)
+        positions, bodies, records = records_of(schema.id, fill, self.check_body)
         following, count = draft.counter(schema.id, cluster)
         there = self._there_already(records) if positions[0] < following else ()
         fresh = list(zip(positions, bodies, strict=True))
@@ -210,7 +220,7 @@ class _Writer:
         body = update.body
         if kind == _DOCUMENT:
             where = rid_text(cluster, position)
-            class_name = class_of(body, where)
+            class_name = self.check_body(body, where)
             plan = self.schema.cluster_plan(cluster)
             if not _same_class(class_name, plan) and class_name != class_of(before, where):
                 raise self._misplaced(class_name, plan, cluster, where)
@@ -279,7 +289,7 @@ class _Writer:
             raise InvalidRequest(detail="a record is either a document or a blob")
         if by_class:
             wanted = create.class_name
-            class_name = class_of(create.body, f"a new record in class `{wanted}`")
+            class_name = self.check_body(create.body, f"a new record in class `{wanted}`")
             plan = schema.plans.get(wanted) or schema.plan(wanted)
             if class_name != plan.name and not _same_class(class_name, plan):
                 raise InvalidDocument(
@@ -290,7 +300,7 @@ class _Writer:
             return plan.default_cluster, plan
         cluster = create.cluster
         where = f"a new record in cluster {cluster}"
-        class_name = class_of(create.body, where)
+        class_name = self.check_body(create.body, where)
         plan = schema.cluster_plan(cluster)
         if not _same_class(class_name, plan):
             raise self._misplaced(class_name, plan, cluster, where)
@@ -354,7 +364,9 @@ def _same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
     return class_name == plan.name or lower_case(class_name) == lower_case(plan.name)
 
 
-def records_of(database: int, fill: Fill) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
+def records_of(
+    database: int, fill: Fill, check_body: Callable[[bytes, str], object]
+) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
     """Return positions, bodies, and the keys and values for the store, all in the order of the fill.
 
     Raises:
@@ -378,7 +390,7 @@ def records_of(database: int, fill: Fill) -> tuple[list[int], list[bytes], dict[
         )
     if fill.kind == _DOCUMENT:
         for place in doubtful_bodies(bodies):
-            class_of(bodies[place], keys.rid_text(fill.cluster, positions[place]))
+            check_body(bodies[place], keys.rid_text(fill.cluster, positions[place]))
     cluster = keys.CLUSTER.pack(database, fill.cluster)
     return positions, bodies, stored_records(cluster, fill.kind, positions, versions, bodies)
 

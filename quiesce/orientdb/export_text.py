@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from quiesce._native import remove_invalid_keys
 from quiesce.orientdb.export_selection import has_security, select_for_export, with_security
 from quiesce.orientdb.json_text import (
     Number,
@@ -33,7 +34,7 @@ from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
 
-_RID = re.compile(r"#(\d+):(\d+)")
+_RID = re.compile(r"#([0-9]{1,100}):([0-9]+)")
 
 
 def new_ids(clusters: Iterable[RecordCluster], engine: EngineVersion) -> dict[int, int]:
@@ -397,8 +398,17 @@ _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _SAME_IDS = ClusterIds({})
 
 
+def _is_utf8(content: bytes) -> bool:
+    """Whether a blob can be a flat record. An update may have replaced the text of a flat record by any bytes."""
+    try:
+        content.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
 def format_record(record: Record, flat: frozenset[str] = frozenset(), ids: ClusterIds = _SAME_IDS) -> bytes:
-    """Return the text of a record.
+    """Return the text of a record, without the invalid reserved keys that older versions have stored.
 
     For plain documents, native/src/export/texts.rs is a faster way to produce the same text.
 
@@ -410,6 +420,7 @@ def format_record(record: Record, flat: frozenset[str] = frozenset(), ids: Clust
     body = record.body
     cluster, position = record.cluster, record.position
     if record.kind == _DOCUMENT:
+        body = remove_invalid_keys(body).strip(b" ")
         if b"\n" in body or b"\r" in body or b"\t" in body or body[1:2] == b" ":
             # White space that the writer of the body left between the JSON tokens. In strings, these characters are
             # escaped.
@@ -419,7 +430,7 @@ def format_record(record: Record, flat: frozenset[str] = frozenset(), ids: Clust
         return b'{"@type":"d","@rid":"#%d:%d","@version":%d%b%b' % (
             ids.of(cluster), position, record.version, comma, body[1:],
         )  # fmt: skip
-    if flat and f"#{cluster}:{position}" in flat:
+    if flat and f"#{cluster}:{position}" in flat and _is_utf8(body):
         kind, value = b"f", json_string(body.decode()).encode("ascii")
     else:
         kind, value = b"b", b'"' + b2a_base64(body, newline=False) + b'"'

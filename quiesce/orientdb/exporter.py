@@ -10,16 +10,19 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from quiesce._native import RecordTexts
+from quiesce._native import RecordTexts, reserved_key_error
 from quiesce.errors import QuiesceError
 from quiesce.orientdb.export_file import ExportFile, ExportStream
 from quiesce.orientdb.export_text import STUBS, ExportLayout, format_record
 from quiesce.orientdb.options import ExportOptions
 from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.text import amount
 from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
 
 # A broken scan cannot continue on another node, because it would see a different state. The export starts again.
 ATTEMPTS = 3
+# A note names at most so many records.
+_LISTED = 5
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _EVERYTHING = ExportOptions()
 
@@ -141,6 +144,9 @@ class _Writer:
         self._texts: RecordTexts | None = None
         self._index = 0
         self._notes: list[str] = []
+        # Records with invalid reserved keys: their number, and the first ones with the reason.
+        self._invalid_count = 0
+        self._invalid_listed: list[str] = []
         self._counts: dict[int, int] = {}
         self._names: dict[int, str] = {}
         self._cluster = -1
@@ -197,6 +203,10 @@ class _Writer:
             # OrientDB has its own records at these ids, so the file cannot contain others there.
             self._notes.append(f"record #{cluster}:{position} is not in the file: OrientDB keeps its own there")
             return None
+        if kind == _DOCUMENT and (reason := reserved_key_error(body)) is not None:
+            self._invalid_count += 1
+            if len(self._invalid_listed) < _LISTED:
+                self._invalid_listed.append(f"#{cluster}:{position} ({reason})")
         record = Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
         return format_record(record, layout.flat, layout.ids)
 
@@ -223,6 +233,11 @@ class _Writer:
                 self._write(self._separator + text, [(cluster, 1)])
             self._end_clusters(MAX_CLUSTER_ID + 1)
         self._file.write(layout.closing())
+        if self._invalid_count:
+            self._notes.append(
+                f"invalid keys of {amount(self._invalid_count, 'records')} are not in the file: "
+                + ", ".join(self._invalid_listed)
+            )
         return ExportReport(
             database=self._database,
             file=None,

@@ -252,6 +252,7 @@ class ImportCheck:
         plan: the file, and the new ids of its records.
         keys: the indexes of each record cluster, by its id in the file.
         client, database, there: for a merge, the existing database and the names of its unique indexes.
+        check_record: for a merge, a further check of each record. It raises InvalidDocument.
         skip: called for each record that cannot be imported. The plan's survey excludes the record from then on.
         read: called with the part of the file that was read, 0 to 1.
     """
@@ -261,6 +262,7 @@ class ImportCheck:
     client: ImportClient | None = None
     database: str = ""
     there: frozenset[str] = frozenset()
+    check_record: Callable[[ExportedRecord], None] | None = None
     skip: Callable[[SkippedRecord], None] | None = None
     read: Callable[[float], None] | None = None
     found: ImportFaults = field(default_factory=ImportFaults)
@@ -274,6 +276,8 @@ class ImportCheck:
         async for records in self._records(converter):
             for record in records:
                 try:
+                    if self.check_record:
+                        self.check_record(record)
                     questions += unique.add(record)
                 except InvalidDocument as error:
                     self._unfit(record, error)

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from quiesce.errors import FileUnusable
-from quiesce.limits import MEBIBYTE
+from quiesce.limits import MEBIBYTE, RECORD_BYTES
 from quiesce.orientdb.dates import DateTexts, time_zone
-from quiesce.orientdb.json_text import Number, Pairs, parse_json, to_json
+from quiesce.orientdb.json_text import Number, Pairs, parse_json, shortest_json, to_json
 from quiesce.orientdb.links import LinkCheck, LinkTypes, LinkWalk, property_types
 from quiesce.orientdb.options import OWN_CLUSTERS, ImportOptions, OnError
 from quiesce.orientdb.record_ids import FIRST_NEW_CLUSTER, RidMap
-from quiesce.orientdb.record_text import ExportedRecord
+from quiesce.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce.orientdb.sections import ExportedIndex, same_index, with_clusters
 from quiesce.orientdb.survey import ExportSurvey
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
@@ -207,17 +207,24 @@ class RecordConverter:
 
     def __init__(self, plan: ImportPlan, *, moving: bool = True) -> None:
         found, options = plan.found, plan.options
-        types = property_types(found.schema.classes)
+        types = property_types(found.record_classes)
         moved = plan.map.__getitem__ if plan.moves and moving else None
         self.plan = plan
         self._map: RidMap | None = None if plan.map.identity else plan.map
         self.check = LinkCheck(found.resolves, LinkWalk(types), moved, found.known())
-        self.links = LinkTypes(found.schema.classes, found.info)
+        self.links = LinkTypes(found.record_classes, found.info)
         self.dates = DateTexts(types, time_zone(options.time_zone), found.info.exporter_version)
 
     def convert(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
         """Return the records to import, converted. They still have their ids from the file."""
-        return self.check.look_at(self.links.give(self.dates.turn(self.plan.found.wanted(records))))
+        converted = self.check.look_at(self.links.give(self.dates.turn(self.plan.found.wanted(records))))
+        # An export escapes every character that is not ASCII. So a record that a node has accepted may be too large.
+        return [
+            record._replace(body=shortest_json(record.body))
+            if len(record.body) > RECORD_BYTES and record.kind == DOCUMENT
+            else record
+            for record in converted
+        ]
 
     def new_ids(self, records: Sequence[ExportedRecord]) -> list[tuple[int, int]]:
         """Return the new ids of records."""

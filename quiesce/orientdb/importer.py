@@ -120,6 +120,7 @@ class _Import:
         options, found = self.options, self._found
         target = await self._look_at_target()
         await self._survey()
+        found.target_classes = list(target.classes) if target is not None else []
         select_for_import(found, options)
         if target is not None:
             return await self._merge(target)
@@ -320,6 +321,7 @@ class _Import:
         self._progress.surveyed(self._found)
         check = self._check(plan, merge.keys())
         check.client, check.database, check.there = self.client, self._database, merge.unique_indexes()
+        check.check_record = merge.check_record
         converter = await self._run_check(check)
         if self.options.dry_run:
             return self._report(converter, check.found)

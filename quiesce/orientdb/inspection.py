@@ -20,7 +20,7 @@ from quiesce.orientdb.links import FIRST_TYPED, DanglingLink, LinkCheck, LinkTyp
 from quiesce.orientdb.reader import ExportReader, Section
 from quiesce.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities
 from quiesce.orientdb.survey import ExportSurvey, survey_export
-from quiesce.records.shapes import parse_shape, types_of
+from quiesce.records.shapes import field_shape, types_of
 
 # Type codes of @fieldTypes. `b` also stands for BYTE, if the value is a number.
 NAMES = {
@@ -39,7 +39,8 @@ _RID = re.compile(r"#-?\d+:-?\d+")
 _NO_NUMBER = re.compile(r"(?:NaN|-?Infinity)[df]?")
 _OLD_NO_NUMBER = re.compile(r"(?:NaN|-?Infinity)[df]")
 _MIN_BYTE = -99
-_decode = msgspec.json.Decoder().decode
+# Without the hook, a decimal such as 1e999 would be an error.
+_decode = msgspec.json.Decoder(float_hook=float).decode
 
 
 class FieldTypes:
@@ -69,7 +70,7 @@ class FieldTypes:
                 self._irregularities.note("fields with `=` in their name")
             code = codes.get(name)
             if code is None and name in shapes:
-                code = parse_shape(shapes[name]).code
+                code = field_shape(shapes[name], "").code
             if not code:
                 self._untyped(value)
             else:
@@ -129,7 +130,6 @@ def _taken_for_links(items: list[Any]) -> bool:
 
 # In the order in which engines write them. `manualIndexes` is missing if there are none.
 SECTIONS = ("info", "clusters", "schema", "records", "brokenRids", "indexes", "manualIndexes")
-_CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*")')
 _Progress = Callable[[float], None]
 
 
@@ -207,8 +207,7 @@ def _count(found: Inspection, records: list[ExportedRecord], types: FieldTypes) 
         if record.kind != DOCUMENT:
             found.blobs += 1
             continue
-        name = _CLASS.match(record.body)
-        found.by_class[msgspec.json.decode(name[1], type=str) if name else ""] += 1
+        found.by_class[record.class_name] += 1
         types.look_at(record.body)
 
 

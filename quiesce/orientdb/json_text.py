@@ -18,12 +18,16 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 # The characters that need an escape. OrientDB's importer reads only `\"`, `\\` and `\uXXXX` reliably. It does not know
 # `\b`, and takes `\u0022` for the end of the string.
 _ESCAPED = re.compile(r"[^ !#-\[\]-~]")
 _NOT_ASCII = re.compile(r"[^ -~]")
 # Any escape in JSON text. It must match all escapes, to tell `\\u0022` (a backslash and five characters) from `\u0022`.
 _ESCAPE = re.compile(rb"\\(?:u[0-9a-fA-F]{4}|.)", re.DOTALL)
+# Consecutive escapes. The two halves of a surrogate pair must be decoded together.
+_ESCAPE_RUN = re.compile(rb"(?:%b)++" % _ESCAPE.pattern, re.DOTALL)
 _BETTER = {
     b"\\b": b"\\u0008",
     b"\\f": b"\\u000c",
@@ -82,6 +86,11 @@ def _orientdb_escape(found: re.Match[bytes]) -> bytes:
     if code in (0x22, 0x5C):
         return b"\\" + bytes([code])
     return bytes([code]) if 0x20 <= code < 0x7F else escape.lower()
+
+
+def shortest_json(text: bytes) -> bytes:
+    """Rewrite the strings of valid JSON text in UTF-8, with the shortest escapes. This reverses `ascii_json`."""
+    return _ESCAPE_RUN.sub(lambda run: msgspec.json.encode(msgspec.json.decode(b'"%b"' % run[0]))[1:-1], text)
 
 
 class Pairs(list[tuple[str, Any]]):

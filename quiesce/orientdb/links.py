@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from quiesce._native import KnownRecords, maybe_untyped_links
+from quiesce._native import KnownRecords, maybe_untyped_links, remove_invalid_keys
 from quiesce.orientdb.json_text import Number, Pairs, parse_json, to_json
 from quiesce.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce.orientdb.sections import ExportInfo, super_classes_first
-from quiesce.records.shapes import MARK, Shape, list_shape, map_shape, parse_shape, types_of
+from quiesce.records.shapes import MARK, Shape, field_shape, list_shape, map_shape, types_of
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
 
@@ -35,11 +35,13 @@ _OPEN_INSIDE = frozenset({"", "ANY", "LINK"})
 _UNDECLARED = PropertyDefinition()
 
 
-_CANDIDATE = re.compile(rb'"#(-?\d+):(-?\d+)"')
+# The numbers are bounded, because `int` refuses very long ones.
+_RID = re.compile(r"#(-?[0-9]{1,100}):(-?[0-9]{1,100})")
+_CANDIDATE = re.compile(f'"{_RID.pattern}"'.encode())
 # An escape for a character of a record id. The bytes of the id are not visible then.
 _ESCAPED = re.compile(rb"\\u00[23]")
-_fields = msgspec.json.Decoder(dict[str, Any]).decode
-_RID = re.compile(r"#(-?\d+):(-?\d+)")
+# Without the hook, a decimal such as 1e999 would be an error.
+_fields = msgspec.json.Decoder(dict[str, Any], float_hook=float).decode
 _LINK_CODES = frozenset("xnzmg")
 _LINK_TYPES = frozenset({"LINK", "LINKLIST", "LINKSET", "LINKMAP", "LINKBAG"})
 
@@ -87,7 +89,7 @@ class LinkWalk:
             elif declared.get(name) in _LINK_TYPES or codes.get(name) in _LINK_CODES:
                 followed = _links(value, visit, path + name)
             elif name in shapes:
-                followed = self._shaped(value, parse_shape(shapes[name]), visit, path + name)
+                followed = self._shaped(value, field_shape(shapes[name], ""), visit, path + name)
             else:
                 followed = self._inside(value, visit, path + name)
             found.append((name, followed))
@@ -210,7 +212,8 @@ class LinkCheck:
         if missing or escaped or (candidates and self.moved):
             # Only the types of the fields show whether such a text is a link, so the document must be parsed.
             self._record = record.rid
-            fields = self.walk.document(parse_json(body), self._visit)
+            # A restore drill also checks stored records, which may have invalid keys.
+            fields = self.walk.document(parse_json(remove_invalid_keys(body)), self._visit)
             return record._replace(body=to_json(fields).encode("ascii")) if self.moved else record
         return record
 

@@ -8,10 +8,13 @@ hidden record clusters.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 
 import msgspec
 
-from quiesce.errors import MergeConflict, QuiesceError
+from quiesce.constraints import Constraint, check, compile_constraints
+from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict, QuiesceError
 from quiesce.orientdb.import_check import ClusterIndexes, indexes_by_cluster
 from quiesce.orientdb.import_plan import (
     MAPPING_CLASS,
@@ -27,8 +30,9 @@ from quiesce.orientdb.import_plan import (
 from quiesce.orientdb.options import ImportOptions
 from quiesce.orientdb.record_ids import FIRST_NEW_CLUSTER, RidMap
 from quiesce.orientdb.record_text import ExportedRecord
-from quiesce.orientdb.sections import with_clusters
+from quiesce.orientdb.sections import lineage, with_clusters
 from quiesce.orientdb.survey import ExportSurvey
+from quiesce.records.body import Reader, class_of, reader
 from quiesce.schema_changes import change_schema, check_size
 from quiesce.unicode import lower_case
 from quiesce.v1.database_pb2 import (
@@ -57,6 +61,19 @@ async def discard_merge(client: ImportClient, target: Database) -> Database:
     return await client.alter_schema(
         target.name, [SchemaChange(discard_cluster=one.name) for one in target.clusters if one.importing]
     )
+
+
+@dataclass(frozen=True, slots=True)
+class _ClusterRules:
+    """What a merge demands of the records of a record cluster that a class owns."""
+
+    owner: str
+    # The names of the owner and its super-classes, in lower case. A scan of any of them finds the records.
+    class_names: frozenset[str]
+    constraints: tuple[Constraint, ...]
+    # Reads the fields of the constraints. `places` has the place of each field in the result.
+    read: Reader
+    places: Mapping[str, int]
 
 
 class DatabaseMerge:
@@ -130,6 +147,55 @@ class DatabaseMerge:
         for one in self._found.schema.classes:
             classes[lower_case(one.name)] = with_clusters(self._classes.get(lower_case(one.name), one), one.cluster_ids)
         return indexes_by_cluster(classes.values(), [*self._target.indexes, *self._new_indexes()])
+
+    def check_record(self, record: ExportedRecord) -> None:
+        """Check that a record will be in the class that it names, and that it meets the constraints that apply.
+
+        Raises:
+            InvalidDocument: scans and indexes of its class would not find the record, or it violates a constraint.
+        """
+        name, rules = record.class_name, self._rules.get(record.cluster)
+        # A class that only the file has is copied as it is, even if some of its records are in other record clusters.
+        if not name or lower_case(name) in self._copied_classes:
+            return
+        where = f"record {record.rid}"
+        if rules is None or lower_case(name) not in rules.class_names:
+            owner = "has records of several classes, or of none" if rules is None else f"belongs to `{rules.owner}`"
+            raise InvalidDocument(
+                where=where,
+                detail=f"its @class is `{name}`, but record cluster {record.cluster} of the file {owner}; "
+                "a record without @rid goes to its class",
+            )
+        if rules.constraints:
+            class_of(record.body, where)
+            try:
+                check(rules.constraints, rules.read(record.body)[1], rules.places)
+            except ConstraintViolated as error:
+                detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
+                raise InvalidDocument(where=where, detail=detail) from None
+
+    @cached_property
+    def _copied_classes(self) -> frozenset[str]:
+        """The classes that the file defines and the database lacks, in lower case."""
+        return frozenset(
+            lower_case(one.name) for one in self._new_classes() if one.name not in self._found.undefined_classes
+        )
+
+    @cached_property
+    def _rules(self) -> dict[int, _ClusterRules]:
+        """The rules by the file's cluster id."""
+        classes = {lower_case(one.name): one for one in self._found.schema.classes} | self._classes
+        rules: dict[int, _ClusterRules] = {}
+        for owner in self._found.schema.classes:
+            ancestors = lineage(owner.name, classes)
+            # A file with a schema has the records of a database, which may be older than its constraints.
+            constraints = compile_constraints(ancestors) if owner.name in self._found.undefined_classes else ()
+            places = {constraint.name: place for place, constraint in enumerate(constraints)}
+            names = frozenset(lower_case(one.name) for one in ancestors)
+            rules |= dict.fromkeys(
+                owner.cluster_ids, _ClusterRules(owner.name, names, constraints, reader(list(places)), places)
+            )
+        return rules
 
     def unique_indexes(self) -> frozenset[str]:
         """Return the unique indexes of the database."""

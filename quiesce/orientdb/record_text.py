@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
+from quiesce._native import reserved_key_error
 from quiesce.orientdb.json_text import (
     Number,
     Pairs,
@@ -45,6 +46,8 @@ LOST_BLOB_KEYS = "keys of blobs that are left out"
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _CONSTANT = re.compile(rb"[:\[, \t\r\n](-?Infinity|NaN)[,\]} \t\r\n]")
 
+_CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*+")')
+
 
 class ExportedRecord(NamedTuple):
     """A record of an export.
@@ -66,6 +69,12 @@ class ExportedRecord(NamedTuple):
     def rid(self) -> str:
         """The record id as text."""
         return rid_text(self)
+
+    @property
+    def class_name(self) -> str:
+        """The `@class` of a record that was read from a file, where it is the first key; "" if it has none."""
+        match = _CLASS.match(self.body) if self.kind == DOCUMENT else None
+        return msgspec.json.decode(match[1], type=str) if match else ""
 
 
 class NotARecord(ValueError):
@@ -133,7 +142,7 @@ def parse_record(
                 body = _document(fields, named)
             except RecursionError as error:
                 raise NotARecord(f"record #{cluster}:{position} is nested too deeply") from error
-            fault = _fault(body)
+            fault = _fault(body) or reserved_key_error(body)
             if fault is not None:
                 raise NotARecord(f"record #{cluster}:{position}: {fault}")
             if new:

@@ -56,13 +56,15 @@ class ExportSurvey:
     """The content of an export, without the records."""
 
     path: Path
-    # Accept records without an id, and give them new ids.
+    # For a merge: accept records without an id, and give records to the classes that they name.
     new_ids: bool = False
     info: ExportInfo = field(default_factory=ExportInfo)
     clusters: list[RecordCluster] = field(default_factory=list)
     schema: ExportSchema = field(default_factory=ExportSchema)
-    # Classes that records without an id name, and that the file does not define.
+    # Classes that records name, and that the file does not define.
     undefined_classes: set[str] = field(default_factory=set)
+    # For a merge: the classes of the existing database.
+    target_classes: list[ClassDefinition] = field(default_factory=list)
     indexes: list[ExportedIndex] = field(default_factory=list)
     # JSON by section name. Quiesce only stores these sections, and writes them again in an export.
     preserved: dict[str, bytes] = field(default_factory=dict)
@@ -86,6 +88,12 @@ class ExportSurvey:
     def records(self) -> int:
         """The number of records to import."""
         return sum(self.counts.values())
+
+    @property
+    def record_classes(self) -> list[ClassDefinition]:
+        """The definitions that give the records their types: those of the file, or else those of the database."""
+        defined = {lower_case(one.name): one for one in self.schema.classes if one.name not in self.undefined_classes}
+        return list(({lower_case(one.name): one for one in self.target_classes} | defined).values())
 
     def wanted(self, records: Iterable[ExportedRecord]) -> list[ExportedRecord]:
         """Return the records to import, without the engine's own and the excluded ones."""
@@ -141,6 +149,8 @@ def survey_steps(found: ExportSurvey, skip: Callable[[SkippedRecord], None] | No
     """
     byte = 0
     flat: list[str] = []
+    # The class that all records of a record cluster name, by its id; "" if there is no such class.
+    classes: dict[int, str] = {}
 
     def refused(byte: int, rid: str, error: NotARecord) -> None:
         if skip:
@@ -156,6 +166,8 @@ def survey_steps(found: ExportSurvey, skip: Callable[[SkippedRecord], None] | No
                 else:
                     found.rids.add(part)
                     flat += [one.rid for one in part if one.flat]
+                    if new_ids:
+                        _collect_classes(part, classes)
             except (NotASection, DuplicateRecord) as error:
                 raise _malformed(found.path, error, byte, section) from error
             yield reader.progress
@@ -171,20 +183,40 @@ def survey_steps(found: ExportSurvey, skip: Callable[[SkippedRecord], None] | No
     if new_ids:
         _place_new_records(found, new_ids.classes)
     _finish(found)
+    if new_ids:
+        _assign_unowned_clusters(found, classes)
+
+
+def _collect_classes(records: list[ExportedRecord], classes: dict[int, str]) -> None:
+    for record in records:
+        name = record.class_name
+        if lower_case(classes.setdefault(record.cluster, name)) != lower_case(name):
+            classes[record.cluster] = ""
+
+
+def _assign_unowned_clusters(found: ExportSurvey, classes: dict[int, str]) -> None:
+    """Give each record cluster without a class to the class that all its records name. Define it if necessary.
+
+    Scans and indexes find a record by its record cluster, and a file without a schema does not name the owners.
+    """
+    named = {lower_case(one.name): one for one in found.schema.classes}
+    owned = {cluster for one in found.schema.classes for cluster in one.cluster_ids}
+    for cluster, name in classes.items():
+        if not name or cluster in owned or not found.counts.get(cluster):
+            continue
+        if lower_case(name) not in named:
+            named[lower_case(name)] = ClassDefinition(name=name)
+            found.schema.classes.append(named[lower_case(name)])
+            found.undefined_classes.add(name)
+        named[lower_case(name)].cluster_ids.append(cluster)
 
 
 def _place_new_records(found: ExportSurvey, classes: list[str]) -> None:
-    """Define record clusters for the records without an id, and the classes that only these records name."""
-    named = {lower_case(one.name): one for one in found.schema.classes}
+    """Define record clusters for the records without an id."""
     records = 0
     for cluster, name in enumerate(classes, FIRST_NEW_CLUSTER):
         records += found.rids.end(cluster)
         found.clusters.append(RecordCluster(id=cluster, name=lower_case(name) or "default"))
-        if lower_case(name) in named:
-            named[lower_case(name)].cluster_ids.append(cluster)
-        elif name:
-            found.schema.classes.append(ClassDefinition(name=name, cluster_ids=[cluster]))
-            found.undefined_classes.add(name)
     if records:
         found.notes.append(f"{amount(records, 'records')} without an id in the file; the import chooses new ids")
 
@@ -230,8 +262,12 @@ def _json(text: bytes) -> bytes:
 def _finish(found: ExportSurvey) -> None:
     """Compute the values that depend on several sections. The sections may be in any order."""
     counts = found.rids.counts()
-    used = {cluster for one in found.schema.classes for cluster in one.cluster_ids} | set(counts)
+    owned = {cluster for one in found.schema.classes for cluster in one.cluster_ids}
+    used = owned | set(counts)
     taken = {one.name for one in found.clusters}
+    if 0 not in owned | {one.id for one in found.clusters} and (0, 1) in found.rids:
+        # Without the section `clusters`, nothing else says that #0:0 is the configuration of the engine's storage.
+        found.info.engine_records |= {(0, 0)}
     for cluster in sorted(used - {one.id for one in found.clusters}):
         name = _free_name(f"cluster_{cluster}", taken)
         taken.add(name)

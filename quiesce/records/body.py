@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from quiesce._native import excessive_number
+from quiesce._native import excessive_number, reserved_key_error
 from quiesce.errors import InvalidDocument
 from quiesce.unicode import split_at_spaces
 
@@ -54,6 +54,20 @@ def class_of(body: bytes, where: str) -> str | None:
         raise InvalidDocument(
             where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
         )
+    return name
+
+
+def strict_class_of(body: bytes, where: str) -> str | None:
+    """Do the same as `class_of`, and also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
+
+    Only new bodies are checked in this way. Older versions stored bodies that fail this check.
+
+    Raises:
+        InvalidDocument: the check failed. The error names the record with the text `where`.
+    """
+    name = class_of(body, where)
+    if (reason := reserved_key_error(body)) is not None:
+        raise InvalidDocument(where=where, detail=reason)
     return name
 
 

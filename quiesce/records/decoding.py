@@ -19,7 +19,7 @@ import msgspec
 from quiesce._native import excessive_number
 from quiesce.errors import InvalidDocument, QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
-from quiesce.records.shapes import Shape, parse_shape, types_of
+from quiesce.records.shapes import Shape, field_shape, types_of
 from quiesce.records.types import (
     RID,
     Byte,
@@ -83,7 +83,12 @@ def _document(fields: dict[str, msgspec.Raw]) -> Document:
         if name in _own:
             continue
         text, code = bytes(raw), codes.get(name, "")
-        document[name] = _shaped(text, _shape(shapes[name], code)) if name in shapes else _coded(text, code)
+        if name == "@class":
+            # Older versions stored embedded documents whose class is not a string. No type code applies to it.
+            if text[0] in b'"n':
+                document[name] = _value(text)
+            continue
+        document[name] = _shaped(text, field_shape(shapes[name], code)) if name in shapes else _coded(text, code)
     return document
 
 
@@ -94,14 +99,6 @@ def _types(fields: dict[str, msgspec.Raw]) -> tuple[dict[str, str], dict[str, st
         return types_of(_string(fields["@fieldTypes"]), fields)
     except msgspec.ValidationError:
         return {}, {}
-
-
-def _shape(text: str, code: str) -> Shape:
-    """Parse a shape. If it is invalid, only the type code of the field applies."""
-    try:
-        return parse_shape(text)
-    except ValueError:
-        return Shape(code)
 
 
 def _coded(text: bytes, code: str) -> Any:

@@ -82,6 +82,14 @@ def _inside(brackets: str, shapes: Sequence[str | None], written: Sequence[str |
     return brackets[0] + text + brackets[1]
 
 
+def field_shape(text: str, code: str) -> Shape:
+    """Parse the shape of a field. If it is invalid, only `code`, the type code of the field, applies."""
+    try:
+        return parse_shape(text)
+    except ValueError:
+        return Shape(code)
+
+
 def parse_shape(text: str) -> Shape:
     """Parse the text of a shape. Raises ValueError."""
     # Cache short shapes only: a class has few of them, but a long shape lists the items of one particular list.

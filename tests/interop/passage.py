@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 from quiesce import AsyncClient, Client
-from quiesce.orientdb import Difference, Differences, compare_exports, survey_export
+from quiesce.orientdb import Difference, Differences, compare_exports, export_database, import_export, survey_export
 from quiesce.orientdb.options import DEFAULT_ENGINE
 from tests.comparison import compare_with_database
 from tests.interop.engine import Engine, EngineFailed
 from tests.interop.limits import Side, explanation
-from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 
-COMMAND_S = 300
+T = TypeVar("T")
 # Of what no rule explains.
 LISTED = 20
 OPTIONS = "-preserveRids=true"
@@ -120,12 +121,12 @@ class Passages:
 
     def bring_in(self, path: Path, name: str) -> None:
         """Import a file."""
-        self._run("import", str(path), "--database", name)
+        self._run(lambda client: import_export(client, path, name))
 
     def take_out(self, name: str) -> Path:
         """Export a database."""
         path = self._folder / f"{name}.json.gz"
-        self._run("export", name, str(path), "--overwrite")
+        self._run(lambda client: export_database(client, name, path, overwrite=True))
         return path
 
     def drop(self, name: str) -> None:
@@ -137,13 +138,13 @@ class Passages:
         """Return a client of the cluster."""
         return self._cluster.client()
 
-    def _run(self, *arguments: str) -> None:
-        answer = quiesce(*arguments, "--cluster", self._cluster.addresses, timeout_s=COMMAND_S)
-        assert answer.code == 0, f"quiesce {' '.join(arguments)}: {answer.error}"
-
     def _against_database(self, path: Path, name: str) -> list[Difference]:
-        async def compared() -> list[Difference]:
-            async with AsyncClient(self._cluster.addresses, timeout_s=60) as client:
-                return (await compare_with_database(path, client, name)).listed
+        return self._run(lambda client: compare_with_database(path, client, name)).listed
 
-        return asyncio.run(compared())
+    def _run(self, call: Callable[[AsyncClient], Awaitable[T]]) -> T:
+        # In this process: the start of a command would take longer than the transfer of a small database.
+        async def connect_and_call() -> T:
+            async with AsyncClient(self._cluster.addresses, timeout_s=60) as client:
+                return await call(client)
+
+        return asyncio.run(connect_and_call())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import random
+import os
 
 import pytest
 
@@ -10,10 +10,14 @@ from tests.interop.passage import Passages
 from tests.interop.scribbler import Scribbler
 from tests.paths import EXAMPLES
 
+# `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499.
+FIRST_SEED = int(os.environ.get("SEED") or 1020)
+SEEDS = int(os.environ.get("SEEDS") or 3)
+
 
 @pytest.mark.timeout(300)
-def test_random_writes_go_through_both(passages: Passages) -> None:
-    seed = random.randrange(2**32)
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+def test_random_writes_go_through_both(passages: Passages, seed: int) -> None:
     passages.bring_in(EXAMPLES / "orient-3.2-template.json", "scribbled")
     try:
         with passages.client() as client:
@@ -23,8 +27,8 @@ def test_random_writes_go_through_both(passages: Passages) -> None:
         passage = passages.database("scribbled")
     finally:
         passages.drop("scribbled")
-    assert passage.refused == "", seed
-    assert [str(one) for one in passage.unexplained] == [], seed
-    assert passage.changed_on_the_way_back == [], seed
+    assert passage.refused == ""
+    assert [str(one) for one in passage.unexplained] == []
+    assert passage.changed_on_the_way_back == []
     assert passage.records > 300
     assert passage.limits["versions"]

@@ -4,6 +4,7 @@ use super::field_types::holds;
 use crate::json::{
     after_literal, after_number, after_space, after_string, integer, is_space, DEEPEST,
 };
+use crate::reserved_keys::reserved_key_error;
 
 const LARGEST_CLUSTER: u64 = 32_767;
 const LARGEST_POSITION: u64 = i64::MAX as u64;
@@ -88,6 +89,9 @@ impl<'data> Reading<'data> {
         self.out.push(b'}');
         if !self.out.get(body..)?.is_ascii() {
             std::str::from_utf8(self.out.get(body..)?).ok()?;
+        }
+        if reserved_key_error(self.out.get(body..)?).is_some() {
+            return None;
         }
         let rid = keys.rid?.strip_prefix(b"#")?;
         let colon = rid.iter().position(|byte| *byte == b':')?;

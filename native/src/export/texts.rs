@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use super::escapes::push_ascii;
+use crate::reserved_keys::reserved_key_error;
 use crate::wire::{read_scan, Record};
 
 const DOCUMENT: u64 = 1;
@@ -119,6 +120,9 @@ impl RecordTexts {
         };
         // Quiesce did not write this body, so there may be white space in other places, too.
         if fields.first() == Some(&b' ') || fields.last() != Some(&b'}') {
+            return None;
+        }
+        if reserved_key_error(record.body).is_some() {
             return None;
         }
         let moved = self.moved.iter().find(|(id, _)| *id == record.cluster);

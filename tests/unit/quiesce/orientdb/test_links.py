@@ -229,6 +229,8 @@ VALUES = st.recursive(
 @settings(deadline=None)
 @given(document=documents_of(VALUES), escaped=st.booleans(), ascii_only=st.booleans())
 def test_the_quick_way_and_the_careful_one_agree(document: dict[str, Any], escaped: bool, ascii_only: bool) -> None:
+    # Only embedded documents have this key.
+    document = {name: value for name, value in document.items() if name != "@type"}
     body = json.dumps(document, ensure_ascii=ascii_only).encode().replace(b"#15", b"\\u002315" if escaped else b"#15")
     walk = LinkWalk({"A": {"a": "STRING", "b": "LINKLIST"}})
 

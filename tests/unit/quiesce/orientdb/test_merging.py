@@ -14,9 +14,17 @@ from quiesce.errors import (
     MergeConflict,
     NoLeader,
     UnfinishedImport,
+    UnfitRecordInExport,
     UnknownDatabase,
 )
-from quiesce.orientdb import ImportOptions, ImportProgress, OnError, import_export
+from quiesce.orientdb import (
+    ImportOptions,
+    ImportProgress,
+    OnError,
+    export_database,
+    import_export,
+    parse_export_options,
+)
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster, SchemaChange
 from tests.unit.quiesce.orientdb.cluster_in_memory import ONLINE, ClusterInMemory
 from tests.unit.quiesce.orientdb.files import CLUSTERS, INDEXES, SCHEMA, record, write
@@ -248,3 +256,58 @@ async def test_there_must_be_a_database(cluster: ClusterInMemory, tmp_path: Path
     with pytest.raises(UnknownDatabase):
         await import_export(cluster, tmp_path / "no such file", "y", MERGE)
     assert cluster.databases["x"].definition.state == ONLINE
+
+
+async def test_records_without_schema_go_to_their_class(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write(tmp_path / "x.json", record(11, 0, code="new", next="#11:1"), record(11, 1, code="newer"), sections=())
+    await import_export(cluster, path, "x", MERGE)
+    stored = cluster.databases["x"]
+    assert {one.name: list(one.cluster_ids) for one in stored.definition.classes} == {"A": [14, 16], "B": [15]}
+    # Only the schema of the database says that `next` is a link.
+    assert json.loads(stored.records[16, 0].body)["next"] == "#16:1"
+
+
+async def test_records_without_schema_create_a_missing_class(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write(tmp_path / "x.json", record(11, 0, **{"@class": "C"}), record(12, 0, **{"@class": "c"}), sections=())
+    await import_export(cluster, path, "x", MERGE)
+    created = cluster.databases["x"].definition.classes[-1]
+    assert (created.name, list(created.cluster_ids)) == ("C", [16, 17])
+
+
+@pytest.mark.parametrize(
+    ("second", "sections", "error", "says"),
+    [
+        (record(11, 1, code="one"), (), DuplicateKeyInExport, "#14:0 of the database"),
+        (record(11, 1, code="z", next=5), (), UnfitRecordInExport, "property `next` of class `A`: 5 is not of type"),
+        (record(11, 1, **{"@class": "B"}), (), UnfitRecordInExport, "cluster 11 of the file has records of several"),
+        (
+            record(12, 0, code="one"),
+            ('"schema":{"classes":[{"name":"C","cluster-ids":[12]}]}',),
+            UnfitRecordInExport,
+            "its @class is `A`, but record cluster 12 of the file belongs to `C`",
+        ),
+    ],
+)
+async def test_records_that_do_not_fit_their_class_are_refused(
+    cluster: ClusterInMemory, tmp_path: Path, second: str, sections: tuple[str, ...], error: type[Exception], says: str
+) -> None:
+    before = state(cluster)
+    path = write(tmp_path / "x.json", record(11, 0, code="new"), second, sections=sections)
+    with pytest.raises(error, match=says):
+        await import_export(cluster, path, "x", MERGE)
+    assert state(cluster) == before
+
+
+@pytest.mark.parametrize("options", ["-excludeAll -includeRecords=true", "-includeSchema=false"])
+async def test_partial_exports_add_up_to_the_database(cluster: ClusterInMemory, tmp_path: Path, options: str) -> None:
+    await cluster.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
+    cluster.databases["x"].records[15, 3].body = b'{"@class":"B","code":"two"}'
+    definitions, records = tmp_path / "definitions.json", tmp_path / "records.json"
+    await export_database(cluster, "x", definitions, options=parse_export_options("-includeRecords=false"))
+    await export_database(cluster, "x", records, options=parse_export_options(options))
+    await import_export(cluster, definitions, "y")
+    report = await import_export(cluster, records, "y", MERGE)
+    stored = cluster.databases["y"]
+    owners = {number: one.name for one in stored.definition.classes for number in one.cluster_ids}
+    assert report.records == 2
+    assert sorted(owners[number] for number, _ in stored.records) == ["A", "B"]

@@ -371,7 +371,7 @@ def test_what_is_beyond_doubt_is_a_document(bodies: list[bytes]) -> None:
     [
         b"{}",
         b'{"@class":"A","a":[1,-2.5e+3,true,false,null,"x\\n\\u00e9",{"b":{}}]}',
-        ' { "é" : "\\"" , "@type" : "d" } '.encode(),
+        ' { "é" : "\\"" , "a" : { "@type" : "d" } } '.encode(),
     ],
 )
 def test_ordinary_documents_are_beyond_doubt(body: bytes) -> None:

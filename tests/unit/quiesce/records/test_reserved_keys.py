@@ -1,0 +1,243 @@
+"""Nodes refuse documents with invalid reserved keys. Every reader accepts whatever a node of any version has stored."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from nodes.offline.check import extent_of
+from nodes.state.writes import RESERVED_KEYS_LEVEL
+from quiesce._native import remove_invalid_keys, reserved_key_error
+from quiesce.errors import MalformedExport
+from quiesce.orientdb import ExportReport, ImportOptions, export_database, import_export, import_plan, importer
+from quiesce.orientdb.inspection import inspect_export
+from quiesce.orientdb.options import ExportOptions, engine_version
+from quiesce.records import Record, decode_document
+from quiesce.records.body import MAX_NESTING
+from quiesce.sql.rows import RecordRow
+from quiesce.v1 import record_pb2
+from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
+from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce.web.record_json import row_object
+from quiesce.web.requests import encoded
+from tests.sampling import examples
+from tests.unit.nodes.state import entries
+from tests.unit.nodes.state.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
+from tests.unit.quiesce.orientdb import files
+from tests.unit.quiesce.orientdb.cluster_in_memory import ClusterInMemory
+
+# The record clusters of the class Item, of records without a class, and of a running merge.
+ITEMS, CLASSLESS, MERGED = 6, 3, 7
+OLD_ENGINE = ExportOptions(engine=engine_version("2.2"))
+INVALID = {
+    '"@rid":"#6:0"': "@rid is not allowed in a body",
+    '"@type":"b"': "@type is not allowed in a body",
+    '"@version":-1': "@version is not allowed in a body",
+    '"\\u0040r\\u0069d" : 1': "@rid is not allowed in a body",
+    '"@fieldTypes":["x"]': "@fieldTypes is not a string",
+    '"@fieldTypes":null': "@fieldTypes is not a string",
+    '"map":{"@fieldTypes":1}': "@fieldTypes is not a string",
+    '"list":[{"@class":[],"@type":"d"}]': "@class is not a string",
+}
+
+
+def item(member: str) -> bytes:
+    """Return a document with a dangling link, which makes readers parse it."""
+    return f'{{"@class":"Item","link":"#6:999999",{member}}}'.encode()
+
+
+def new_replica(directory: Path, level: int) -> Replica:
+    replica = Replica(directory)
+    replica.ok(command(raise_level=ClusterLevel(level=level)))
+    merged = SchemaChange(create_cluster=RecordCluster(name="merged", importing=True))
+    replica.ok(entries.new_database(), alter(entries.new_class("Item"), merged))
+    replica.ok(write(entries.create("Item"), create_in(CLASSLESS, b"blob", BLOB)))
+    return replica
+
+
+@pytest.fixture(scope="module")
+def strict(tmp_path_factory: pytest.TempPathFactory) -> Replica:
+    return new_replica(tmp_path_factory.mktemp("strict"), RESERVED_KEYS_LEVEL)
+
+
+@pytest.fixture(scope="module")
+def lenient(tmp_path_factory: pytest.TempPathFactory) -> Replica:
+    return new_replica(tmp_path_factory.mktemp("lenient"), RESERVED_KEYS_LEVEL - 1)
+
+
+def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:
+    """Return an operation for each way to store a document."""
+    by_class = record_pb2.Operation(create=record_pb2.Create(class_name="Item", kind=DOCUMENT, body=body))
+    return [by_class, create_in(ITEMS, body), update(ITEMS, 0, body), fill(MERGED, (position, 1, body))]
+
+
+@pytest.mark.parametrize(("member", "reason"), INVALID.items())
+def test_every_kind_of_write_refuses_an_invalid_key(strict: Replica, member: str, reason: str) -> None:
+    for operation in writes_of(item(member), 0):
+        error, fields = strict.refused(write(operation))
+        assert (error, fields["detail"]) == ("INVALID_DOCUMENT", reason)
+
+
+def test_reserved_keys_are_ordinary_in_values_maps_and_blobs(strict: Replica) -> None:
+    body = item('"text":"@rid","map":{"@class":1,"@rid":2},"inner":{"@type":"d","@version":0,"@class":null}')
+    strict.ok(*map(write, writes_of(body, 1)), write(update(CLASSLESS, 0, item('"@rid":1'), None)))
+
+
+def test_a_lower_level_stores_invalid_keys_and_a_drill_reads_them(tmp_path: Path) -> None:
+    replica = new_replica(tmp_path / "node", RESERVED_KEYS_LEVEL - 1)
+    for position, member in enumerate(INVALID):
+        replica.ok(*map(write, writes_of(item(member), position)))
+    replica.ok(write(create_in(ITEMS, item('"@fieldTypes":"link=x,link==[[","far":"#1:' + "9" * 5_000 + '"'))))
+    replica.state.store.checkpoint(tmp_path / "checkpoint")
+    [database] = extent_of(tmp_path / "checkpoint", lambda _done: None).databases
+    assert database.records == 3 + 3 * len(INVALID)
+
+
+def _objects(keys: st.SearchStrategy[str], values: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+    members = st.builds('{0}"{1}"{0}:{0}{2}{0}'.format, _spaces, keys, values)
+    return st.builds(lambda parts, space: "{" + ",".join(parts) + space + "}", st.lists(members, max_size=4), _spaces)
+
+
+def _typed_objects(values: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+    """Return objects, half of which have a list of types for their fields `a` and `b`."""
+    types = st.lists(_type_entries, max_size=3).map(",".join)
+    typed = st.builds('{{{}"a":{},"b":{},"@fieldTypes":"{}"}}'.format, _heads, values, values, types)
+    return _objects(_keys, values) | typed
+
+
+_heads = st.sampled_from(["", '"@type":"d",'])
+_spaces = st.sampled_from(["", "", "", " ", "\n"])
+_keys = st.sampled_from(
+    ["a", "a", "b", "", "a=", "é", "@x", "@class", "@type", "@type", "@rid", "@version", "@fieldTypes", "\\u0040rid"]
+)
+_type_entries = st.builds(
+    "{}{}{}".format,
+    st.sampled_from(["a", "b", "", "@class"]),
+    st.sampled_from(["=", "==", ""]),
+    st.sampled_from([*"bslfdcatxzngmeu?", "", "[", "[*x]", "{*t}", "{%ff:x}", "e[x;b]"]),
+)
+_scalars = st.sampled_from(
+    [
+        "null", "true", "0", "-128", "1.5", "1e999", "9" * 30, '""', '"d"', '"NaN"', '"#4:0"', '"#4:999"', '"#-1:-1"',
+        '"#99999:1"', '"\\u00234:0"', '"#4:' + "9" * 5_000 + '"', '"#' + "9" * 5_000 + ':1"', '"2014-05-13 16:53:20"',
+        '"0001-01-01"', '"\\ud83d\\ude00\\n"', '"\\ud83d"',
+    ]
+)  # fmt: skip
+_values = st.recursive(
+    _scalars,
+    lambda inner: st.lists(inner, max_size=3).map(lambda items: "[" + ",".join(items) + "]") | _typed_objects(inner),
+    max_leaves=6,
+)
+bodies = st.builds("{0}{1}{0}".format, _spaces, _typed_objects(_values)).map(str.encode)
+DEEPEST = b'{"a":' + b'{"@type":"d","l":"#4:999","d":"2014-05-13","a":' * (MAX_NESTING - 1) + b"1" + b"}" * MAX_NESTING
+
+
+def without_invalid_keys(value: Any, *, top: bool = False) -> Any:
+    """The rules of docs/formats/record.md, for JSON whose objects are tuples of pairs."""
+    if isinstance(value, list):
+        return [without_invalid_keys(inner) for inner in value]
+    if not isinstance(value, tuple):
+        return value
+    is_document = top or "@type" in dict(value)
+    return tuple(
+        (key, without_invalid_keys(inner))
+        for key, inner in value
+        if not (top and key in ("@type", "@rid", "@version"))
+        and not (key == "@fieldTypes" and not isinstance(inner, str))
+        and not (key == "@class" and is_document and not isinstance(inner, str | None))
+    )
+
+
+def parsed(body: bytes) -> Any:
+    return json.loads(body, object_pairs_hook=tuple)
+
+
+def accepts(replica: Replica, body: bytes) -> bool:
+    return not replica.write(create_in(CLASSLESS, body)).HasField("failure")
+
+
+def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT) -> ClusterInMemory:
+    cluster = ClusterInMemory()
+    clusters = [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="notes")]
+    cluster.add("source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
+    return cluster
+
+
+async def copy_by_export(cluster: ClusterInMemory, path: Path) -> tuple[bytes, ExportReport]:
+    """Export the database `source` and import it. Return the body of its record after that."""
+    report = await export_database(cluster, "source", path, gzip=False)
+    await import_export(cluster, path, "copy")
+    return cluster.databases["copy"].records[4, 0].body, report
+
+
+async def run_readers(body: bytes, folder: Path) -> bytes:
+    """Give a stored document to every reader. Return it after an export and an import."""
+    cluster = database_with(body)
+    encoded(row_object(RecordRow.of(Record.of(cluster.databases["source"].records[4, 0]))))
+    copied, _ = await copy_by_export(cluster, folder / "export.json")
+    inspect_export(folder / "export.json")
+    # Record cluster 4 gets another id in both of these, so all links are rewritten.
+    await import_export(cluster, folder / "export.json", "copy", ImportOptions(merge=True))
+    await export_database(cluster, "source", folder / "old.json", options=OLD_ENGINE)
+    await import_export(None, folder / "old.json", "old", ImportOptions(dry_run=True))
+    return copied
+
+
+@settings(max_examples=examples(400))
+@given(body=bodies)
+@example(body=b' {"a":1}')
+@example(body=b"{} ")
+@example(body=b'{"a":"#4:0","b":1e999,"@fieldTypes":"a=x"}')
+@example(body=b'{"a":["#4:999"],"@fieldTypes":"a==["}')
+@example(body=b'{"@rid":{"@fieldTypes":1},"@type":"b","a":1,"@version":-1,"@fieldTypes":[]}')
+@example(body=DEEPEST)
+def test_every_reader_accepts_what_a_node_has_stored(lenient: Replica, strict: Replica, body: bytes) -> None:
+    if not accepts(lenient, body):
+        assert not accepts(strict, body)
+        return
+    valid = without_invalid_keys(parsed(body), top=True)
+    assert parsed(remove_invalid_keys(body)) == valid
+    assert accepts(strict, body) == (valid == parsed(body)) == (reserved_key_error(body) is None)
+    with tempfile.TemporaryDirectory() as folder:
+        copied = asyncio.run(run_readers(body, Path(folder)))
+    assert accepts(strict, copied)
+    assert decode_document(copied).keys() - {"@class"} == decode_document(body).keys() - {"@class"}
+
+
+async def test_an_export_names_the_records_whose_keys_it_leaves_out(tmp_path: Path) -> None:
+    copied, report = await copy_by_export(database_with(b'{"@rid":"#4:7","a":1}'), tmp_path / "export.json")
+    assert copied == b'{"a":1}'
+    assert "invalid keys of 1 record are not in the file: #4:0 (@rid is not allowed in a body)" in report.notes
+
+
+async def test_a_record_whose_escapes_exceed_the_size_limit_is_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (import_plan, importer):
+        monkeypatch.setattr(module, "RECORD_BYTES", 1_000)
+    body = '{{"a":"{}\\n\\"😀\\\\u0041"}}'.format("é" * 400).encode()
+    cluster = database_with(body)
+    assert (await copy_by_export(cluster, tmp_path / "export.json"))[0] == body
+
+
+async def test_a_flat_record_that_is_no_longer_text_is_exported_as_a_blob(tmp_path: Path) -> None:
+    cluster = database_with(b"\xff", BLOB)
+    cluster.databases["source"].definition.preserved["flatRecords"] = b'["#4:0"]'
+    assert (await copy_by_export(cluster, tmp_path / "export.json"))[0] == b"\xff"
+
+
+async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path: Path) -> None:
+    path = files.write(tmp_path / "export.json", files.record(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}))
+    with pytest.raises(MalformedExport, match="record #14:0: @class is not a string"):
+        await import_export(ClusterInMemory(), path, "copy")
+
+
+def test_the_invalid_class_of_an_embedded_document_is_not_read() -> None:
+    assert decode_document(b'{"a":{"@type":"d","@class":[],"b":1}}') == {"a": {"b": 1}}
