@@ -132,6 +132,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             snapshot_id=manifest.snapshot_id,
             cluster_id=uuid.uuid4().hex,
             members=request.members,
+            # Even an empty message would be an unknown field for a node of version 0.2.0.
+            exclusions=request.exclusions if request.exclusions.ByteSize() else None,
         )
         reading = self._repositories.held(
             location, wanted.snapshot_id, f"cluster {wanted.cluster_id} is restored from it"

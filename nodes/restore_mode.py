@@ -76,6 +76,7 @@ def _loader(
         identity.cluster_id,
         identity.members,
         progress,
+        exclusions=request.exclusions,
     )
 
 

@@ -773,6 +773,24 @@ class SnapshotTooLarge(QuiesceError, status=Status.FAILED_PRECONDITION, exit_cod
     """
 
 
+class SnapshotUnreadable(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The snapshot was not published, because a restore would refuse its {object}: {detail}. Report this as a bug. If
+    it is about one database, back up the others with --database.
+    """
+
+
+class IndexNotRestored(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Index `{index}` of database `{database}` cannot be restored: {detail}. Nothing was restored. Add `{option}` to
+    restore all records without this index.
+    """
+
+
+class DatabaseNotRestored(DamagedStore):
+    """The restored store differs from the snapshot in database {databases}: {detail}. Nothing was restored. Restore
+    another snapshot, or add `{option}` to restore the other databases.
+    """
+
+
 class SnapshotBeingRemoved(QuiesceError, status=Status.FAILED_PRECONDITION, retryable=True):
     """Snapshot `{snapshot_id}` in repository {repository} is being deleted by {by}. Choose another snapshot, or try
     again in a moment: if the deletion is abandoned, the snapshot stays.

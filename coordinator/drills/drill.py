@@ -20,7 +20,14 @@ from coordinator.drills.temporary_cluster import CheckResult, ProcessFailed, Tem
 from coordinator.repositories import Repositories
 from coordinator.runs import Feed, Recorder
 from quiesce import __version__
-from quiesce.errors import DamagedObject, DeadlineExceeded, DrillFailed, QuiesceError
+from quiesce.errors import (
+    DamagedObject,
+    DatabaseNotRestored,
+    DeadlineExceeded,
+    DrillFailed,
+    IndexNotRestored,
+    QuiesceError,
+)
 from quiesce.failpoints import reach
 from quiesce.repository.summary import DrillError, DrillRecord
 from quiesce.v1 import drill_pb2
@@ -246,7 +253,7 @@ class RunningDrill:
                 DrillStep.RESTORE,
                 cluster.restore(repository, manifest.snapshot_id, lambda restore: self._advance(restore=restore)),
             )
-        except DamagedObject as error:
+        except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:
             raise SnapshotRejected(error) from error
         self._set(records=restored.records, index_entries=restored.index_entries)
         expected = {database.name: database.records for database in manifest.databases}

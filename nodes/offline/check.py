@@ -5,7 +5,7 @@ On request, the check also computes what a snapshot of the store would contain: 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -233,38 +233,30 @@ def extent_of(directory: Path, progress: Callable[[int], None]) -> Extent:
     """
     with mirrored(directory, whole=False) as engine:
         source = _Counting(engine, progress)
-        content_id = content_id_of(source)
+        content_id = content_id_of(source, lambda _: progress(0))
         return Extent(content_id, source.extents())
 
 
-class _Counting:
+class _Counting(SnapshotReader):
     """Passes on the records of a store, and counts them and their links."""
 
     def __init__(self, engine: Engine, progress: Callable[[int], None]) -> None:
-        self._engine = engine
-        self._reader = SnapshotReader(engine)
+        super().__init__(engine)
         self._progress = progress
         self._extents: dict[int, DatabaseExtent] = {}
         self._links: dict[int, LinkCheck] = {}
 
-    @property
-    def applied(self) -> tuple[int, int]:
-        return self._reader.applied
-
     def databases(self) -> list[Database]:
-        found = self._reader.databases()
+        found = super().databases()
         for database in found:
             self._extents[database.id] = DatabaseExtent(database.name)
             types = property_types(database.classes)
             self._links[database.id] = LinkCheck(self._resolves(database.id), LinkWalk(types))
         return found
 
-    def pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
-        return self._reader.pages(database_id)
-
     def segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         links = self._links[database_id]
-        for segment, records in self._reader.segments(database_id, cluster, page):
+        for segment, records in super().segments(database_id, cluster, page):
             for key, value in segment_rows(keys.CLUSTER.pack(database_id, cluster), page, segment):
                 position = keys.RECORD.unpack(key)[2]
                 version, kind, body = keys.split_record(value)

@@ -22,12 +22,13 @@ from quiesce.cli.options import (
 )
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.texts import show_restore
-from quiesce.errors import InvalidConfiguration
+from quiesce.errors import InvalidConfiguration, InvalidRequest
 from quiesce.paths import past_repository
-from quiesce.snapshot import decode_manifest
+from quiesce.snapshot import Manifest, decode_manifest
 from quiesce.snapshot.manifest import PolicyDocument
-from quiesce.text import amount
-from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce.snapshot.omissions import NEVER_INCLUDED, omissions
+from quiesce.text import amount, one_line
+from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress
 
 
 @click.command()
@@ -74,6 +75,20 @@ from quiesce.v1.node_pb2 import RestoreProgress
     metavar="ID=HOST:PORT",
     help="Node that was started with --await-restore. Repeatable.",
 )
+@click.option(
+    "--without-database",
+    "excluded_databases",
+    multiple=True,
+    metavar="NAME",
+    help="Leave out a database that cannot be restored. Repeatable.",
+)
+@click.option(
+    "--without-index",
+    "excluded_indexes",
+    multiple=True,
+    metavar="DATABASE/INDEX",
+    help="Leave out an index that cannot be built. Repeatable.",
+)
 @coordinator_option
 @pass_output
 def restore(
@@ -88,6 +103,8 @@ def restore(
     first_port: int,
     coordinator: str,
     members: tuple[str, ...],
+    excluded_databases: tuple[str, ...],
+    excluded_indexes: tuple[str, ...],
 ) -> None:
     """Restore SNAPSHOT, or the `latest` one of all databases, into a new cluster.
 
@@ -104,10 +121,13 @@ def restore(
         raise click.UsageError("--as-of needs --data. For --member, put the time into the coordinator's configuration.")
     if repository is not None and as_of is not None:
         repository = past_repository(repository, as_of)
+    if any("/" not in index for index in excluded_indexes):
+        raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
+    exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes)
     if data is not None and repository is not None:
-        _restore_here(output, snapshot_id, cluster_id, repository, data, count, host, first_port)
+        _restore_here(output, snapshot_id, cluster_id, repository, data, count, host, first_port, exclusions)
     else:
-        _restore_there(output, snapshot_id, cluster_id, repository or "", coordinator, _members(members))
+        _restore_there(output, snapshot_id, cluster_id, repository or "", coordinator, _members(members), exclusions)
 
 
 def _members(members: tuple[str, ...]) -> dict[int, str]:
@@ -126,6 +146,7 @@ def _restore_here(
     count: int,
     host: str,
     first_port: int,
+    exclusions: RestoreExclusions,
 ) -> None:
     from nodes.offline.restore import restore_cluster
     from quiesce.cli.commands.up import new_layout
@@ -140,7 +161,12 @@ def _restore_here(
     with ExitStack() as stack:
         bars = StagedProgress(output, stack)
         report = restore_cluster(
-            data, opened, found.snapshot_id, layout, lambda progress: show_restore(bars, progress, nodes=count)
+            data,
+            opened,
+            found.snapshot_id,
+            layout,
+            lambda progress: show_restore(bars, progress, nodes=count),
+            exclusions=exclusions,
         )
     facts = {
         "snapshot_id": report.manifest.snapshot_id,
@@ -153,18 +179,26 @@ def _restore_here(
         "members": {str(node): address for node, address in layout.members.items()},
         "coordinator": layout.coordinator,
         "policies": _policy_names(report.manifest.policies),
+        "left_out": _left_out(report.manifest, exclusions),
     }
     text = (
         f"Restored snapshot {report.manifest.snapshot_id}: {amount(report.records, 'records')}, read back and "
         f"compared.\nCluster {layout.cluster_id} of {amount(count, 'nodes')} created in {data}.\n"
         f"Start it: quiesce up --data {data}\n"
-        f"{_policies_text(report.manifest.policies)}"
+        f"{_policies_text(report.manifest.policies)}\n"
+        f"{_left_out_text(report.manifest, exclusions)}"
     )
     output.result(facts, text)
 
 
 def _restore_there(
-    output: Output, snapshot_id: str, cluster_id: str, repository: str, coordinator: str, members: dict[int, str]
+    output: Output,
+    snapshot_id: str,
+    cluster_id: str,
+    repository: str,
+    coordinator: str,
+    members: dict[int, str],
+    exclusions: RestoreExclusions,
 ) -> None:
     from quiesce.client import BlockingSnapshots
 
@@ -172,18 +206,37 @@ def _restore_there(
     with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots, ExitStack() as stack:
         bars = StagedProgress(output, stack)
         details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
-        found, policies = details.summary, decode_manifest(details.manifest).policies
-        for progress in snapshots.restore(found.id, members, repository=repository):
+        found, manifest = details.summary, decode_manifest(details.manifest)
+        policies, requested = manifest.policies, exclusions if exclusions.ByteSize() else None
+        for progress in snapshots.restore(found.id, members, repository=repository, exclusions=requested):
             latest[progress.node_id] = progress
             show_restore(bars, min(latest.values(), key=lambda one: (one.step, one.pages_done, one.records_checked)))
+    if any(progress.exclusions != exclusions for progress in latest.values()):
+        detail = "the coordinator or a node is too old for --without-database and --without-index"
+        raise InvalidRequest(detail=f"{detail}, and has restored the whole snapshot. Upgrade it, and restore again")
     records = max((progress.records for progress in latest.values()), default=0)
     facts = {"snapshot_id": found.id, "records": records, "members": {str(n): a for n, a in members.items()}}
-    facts["policies"] = _policy_names(policies)
+    facts |= {"policies": _policy_names(policies), "left_out": _left_out(manifest, exclusions)}
     text = (
         f"Restored snapshot {found.id}: {amount(records, 'records')} on each of {format_members(members)}.\n"
-        f"{_policies_text(policies)}"
+        f"{_policies_text(policies)}\n{_left_out_text(manifest, exclusions)}"
     )
     output.result(facts, text)
+
+
+def _left_out(manifest: Manifest, exclusions: RestoreExclusions) -> list[str]:
+    """Return one text for each part of the old cluster's state that the new cluster lacks."""
+    return [
+        *(f"database `{name}` (--without-database)" for name in exclusions.databases),
+        *(f"index `{name}` (--without-index)" for name in exclusions.indexes),
+        *(() if manifest.complete else ("other databases of the old cluster: the backup had selected these",)),
+        *omissions(manifest),
+        *NEVER_INCLUDED.values(),
+    ]
+
+
+def _left_out_text(manifest: Manifest, exclusions: RestoreExclusions) -> str:
+    return "\n  ".join(("Left out:", *map(one_line, _left_out(manifest, exclusions))))
 
 
 def _policy_names(policies: list[PolicyDocument] | None) -> list[str]:

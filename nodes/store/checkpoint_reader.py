@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 
 from nodes.store import keys
@@ -10,8 +12,9 @@ from nodes.store.engine import META, PAGES, RECORDS, Engine, translated
 from nodes.store.metadata import read_state
 from quiesce._native import next_segment
 from quiesce.errors import DamagedStore
-from quiesce.snapshot.pages import SEGMENT_BYTES
+from quiesce.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
 from quiesce.system import SYSTEM
+from quiesce.unicode import upper_case
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Membership
 
@@ -43,8 +46,18 @@ class SnapshotReader:
         """The log time at that entry."""
         return self._state.log_time_ms
 
+    @property
+    def level(self) -> int:
+        """The level of the cluster at that entry."""
+        return self._state.level.level
+
+    @property
+    def next_database(self) -> int:
+        """The lowest id that no database has ever had."""
+        return self._state.next_database
+
     def databases(self) -> list[Database]:
-        """Return the databases in the order of their names, with the counters of their record clusters.
+        """Return the databases in the order of their names, with their counters and their id allocation.
 
         The database `system` is not included: it describes the running cluster and is not part of a snapshot.
         """
@@ -55,11 +68,44 @@ class SnapshotReader:
                 message.CopyFrom(stored)
                 by_id = {cluster.id: cluster for cluster in message.clusters}
                 for key, value in self._engine.scan(META, *keys.counters_range(stored.id)):
-                    cluster = by_id.get(keys.counters_of(key)[1])
-                    if cluster is not None:
-                        cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
+                    cluster_id = keys.counters_of(key)[1]
+                    next_position, records = keys.unpacked(keys.COUNTERS_VALUE, value)
+                    if cluster_id in by_id:
+                        by_id[cluster_id].next_position, by_id[cluster_id].records = next_position, records
+                    elif next_position:
+                        message.allocation.dropped_clusters[cluster_id] = next_position
+                if next_ids := self._engine.get(META, keys.allocation_key(stored.id)):
+                    allocation = message.allocation
+                    allocation.next_cluster, allocation.next_index = keys.unpacked(keys.ALLOCATION_VALUE, next_ids)
                 found.append(message)
         return found
+
+    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
+        """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.
+
+        This reads all records that are in a DICTIONARY index. `on_read` gets the number of bytes of each batch.
+        """
+        indexes = [
+            index for index in database.indexes if index.maintained and upper_case(index.type).startswith("DICTIONARY")
+        ]
+        if not indexes:
+            return
+        # These modules take as long to import as all others that a worker needs.
+        from nodes.store.index_entries import irregular_owners
+        from nodes.store.schema import DatabaseSchema
+        from quiesce.indexing import plan_index
+
+        schema = DatabaseSchema(database)
+        for index in sorted(indexes, key=lambda index: index.id):
+            plan, clusters = plan_index(database.id, index), schema.class_clusters(index.class_name)
+            owners = irregular_owners(self._engine, database.id, plan, clusters, on_read)
+            # Each page of records has its own owner pages, so that a change leaves the others as they are.
+            pages = (
+                page
+                for _, of_page in groupby(owners, itemgetter(0))
+                for page in encode_key_owners(owner for _, owner in of_page)
+            )
+            yield from enumerate(pages, index.id << OWNER_PAGE_BITS)
 
     def pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         """Yield (record cluster, page number, stamp) of every page that was ever changed, in key order."""

@@ -10,6 +10,7 @@ DICTIONARY index: if another record had already taken over a key, the first reco
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
@@ -21,10 +22,11 @@ from nodes.store.engine import INDEXES, RECORDS, Batch, Engine
 from nodes.store.keys import BUILD_VALUE, ENTRY_RID, RECORD, rid_text, split_record
 from nodes.store.schema import DatabaseSchema
 from quiesce._native import index_keys
-from quiesce.errors import DuplicateKey, InvalidRequest
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import IndexPlan, UnfitKey, encode_key, entries_of, is_updated, plan_index
 from quiesce.records.body import reader
 from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.snapshot.pages import KeyOwner
 from quiesce.v1.record_pb2 import RecordKind
 
 # The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native
@@ -241,7 +243,13 @@ def duplicate(index: IndexPlan, key: bytes, holder: bytes, other: bytes) -> Dupl
     return DuplicateKey(key=index.text(key), index=index.name, rid=rid, other=wanted)
 
 
-def _entries(engine: Engine, database: int, index: IndexPlan, clusters: list[int]) -> Iterator[Entries]:
+def _entries(
+    engine: Engine,
+    database: int,
+    index: IndexPlan,
+    clusters: list[int],
+    on_read: Callable[[int], None] = lambda _: None,
+) -> Iterator[Entries]:
     """Yield the entries of the records in record clusters, in the order of the records."""
     reference = reference_of(index)
     for cluster in clusters:
@@ -253,10 +261,31 @@ def _entries(engine: Engine, database: int, index: IndexPlan, clusters: list[int
             while last is not None:
                 found: Entries = []
                 try:
-                    _, _, last = index_keys(index, rows, None, BATCH_RECORDS, _BATCH_BYTES, reference, found)
+                    _, length, last = index_keys(index, rows, None, BATCH_RECORDS, _BATCH_BYTES, reference, found)
                 finally:
                     # Also if a record is refused: an earlier one can have a duplicate key. Then this is the error.
                     yield found
+                on_read(length)
+
+
+def irregular_owners(
+    engine: Engine, database: int, index: IndexPlan, clusters: list[int], on_read: Callable[[int], None]
+) -> Iterator[tuple[tuple[int, int], KeyOwner]]:
+    """Yield the keys of a DICTIONARY index that `fill` would give to another record, with their actual owners.
+
+    `fill` gives a key to the highest record id, but writes give it to the last writer. There is one item for each key
+    of a record whose owner is a lower id, or none. It begins with the record cluster and the page of that record. The
+    order is that of the records, and then of the keys. `on_read` gets the number of bytes of each batch.
+    """
+    # A record that does not fit the index must not stop the backup of all databases. The restore names it.
+    with contextlib.suppress(InvalidDocument):
+        for entries in _entries(engine, database, index, clusters, on_read):
+            owners = _stored(engine, dict(entries))
+            for rid, key in sorted((rid, key) for key, rid in entries if (owners[key] or b"") < rid):
+                cluster, position = ENTRY_RID.unpack(rid)
+                owner = owners[key]
+                owner_rid = None if owner is None else ENTRY_RID.unpack(owner)
+                yield (cluster, position >> keys.PAGE_SHIFT), (key[len(index.prefix) :], owner_rid)
 
 
 def reference_of(index: IndexPlan) -> Callable[[bytes, bytes], list[bytes]]:

@@ -13,15 +13,16 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from nodes.store import keys
-from nodes.store.engine import META, PAGES, RECORDS, SCHEMA
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from nodes.store.index_entries import fill
 from nodes.store.metadata import STORE_FORMAT, encoded_database
 from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
 from quiesce import durable_files
-from quiesce.errors import DirectoryNotEmpty, InvalidRequest
+from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
-from quiesce.v1.database_pb2 import Database
+from quiesce.snapshot.pages import KeyOwner, allocation_of
+from quiesce.v1.database_pb2 import Database, IndexDefinition
 
 # After this many bytes, a new table file is started.
 TABLE_BYTES = 64 << 20
@@ -29,15 +30,25 @@ TABLE_BYTES = 64 << 20
 StoredRecords = list[tuple[bytes, bytes]]
 
 
+class UnfitIndex(Exception):
+    """The records of a database do not fit one of its indexes. `detail` says why."""
+
+    def __init__(self, database: str, index: str, detail: str) -> None:
+        super().__init__(database, index, detail)
+        self.database, self.index, self.detail = database, index, detail
+
+
 class StoreLoader:
     """Loads records into a new store directory (the node's `store`).
+
+    Databases that are created later get ids from `next_database` on, and above those of the loaded ones.
 
     Raises:
         DirectoryNotEmpty: the directory is not empty.
         DiskFailed: a disk operation failed, or the disk is full.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, next_database: int = 1) -> None:
         if directory.exists() and any(directory.iterdir()):
             raise DirectoryNotEmpty(path=directory)
         self._store = Store(directory)
@@ -49,6 +60,9 @@ class StoreLoader:
         self._databases: dict[int, DatabaseSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
+        # The values of the allocation keys, by database.
+        self._allocations: dict[int, bytes] = {}
+        self._next_database = next_database
         self._pages: set[bytes] = set()
         self._table = 0
 
@@ -62,6 +76,11 @@ class StoreLoader:
             raise InvalidRequest(detail=f"database `{database.name}` has the invalid id {database.id}")
         message = Database()
         message.CopyFrom(database)
+        allocation = allocation_of(database)
+        message.ClearField("allocation")
+        self._allocations[message.id] = keys.ALLOCATION_VALUE.pack(allocation.next_cluster, allocation.next_index)
+        for cluster_id, next_position in allocation.dropped_clusters.items():
+            self._counters[message.id, cluster_id] = (next_position, 0)
         for cluster in message.clusters:
             self._counters[message.id, cluster.id] = (cluster.next_position, 0)
             cluster.ClearField("next_position")
@@ -105,13 +124,19 @@ class StoreLoader:
             self._counters[database_id, cluster] = (max(following, position + 1), count + loaded)
         return loaded
 
-    def finish(self, index: int, term: int, progress: Callable[[int], None] = lambda _: None) -> int:
+    def finish(
+        self,
+        index: int,
+        term: int,
+        progress: Callable[[int], None] = lambda _: None,
+        owners: Callable[[int, int], Iterable[list[KeyOwner]]] = lambda _database, _index: (),
+    ) -> int:
         """Build the indexes, make everything durable at a log position, and close. Return the number of index entries.
 
-        `progress` gets the number of entries so far.
+        `progress` gets the number of entries so far. `owners` returns the owner pages of a database id and an index id.
 
         Raises:
-            DuplicateKey, InvalidDocument: the records do not fit the indexes of their database.
+            UnfitIndex: the records do not fit an index.
         """
         entries = 0
 
@@ -123,9 +148,7 @@ class StoreLoader:
         for database_id, schema in sorted(self._databases.items()):
             for definition in sorted(schema.message.indexes, key=lambda definition: definition.id):
                 if definition.maintained:
-                    clusters = schema.class_clusters(definition.class_name)
-                    plan = plan_index(database_id, definition)
-                    fill(self._engine, database_id, plan, clusters, wal=False, written=written)
+                    self._build_index(schema, definition, owners(database_id, definition.id), written)
         self._load_pages(index)
         self._engine.flush()
         batch = self._engine.new_batch()
@@ -136,18 +159,40 @@ class StoreLoader:
         for (database_id, cluster), counter in sorted(self._counters.items()):
             if any(counter):
                 batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
-        for database_id, schema in self._databases.items():
-            lowest = (max(schema.clusters, default=-1) + 1, max((i.id for i in schema.message.indexes), default=0) + 1)
-            batch[keys.allocation_key(database_id)] = keys.ALLOCATION_VALUE.pack(*lowest)
+        for database_id, allocation in self._allocations.items():
+            batch[keys.allocation_key(database_id)] = allocation
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
         batch[keys.CLOCK] = bytes(8)
-        batch[keys.NEXT_DATABASE] = (max(self._databases, default=0) + 1).to_bytes(4, "big")
+        batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")
         batch[keys.FORMAT] = STORE_FORMAT
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
         self._engine.flush()
         durable_files.remove_tree(self._tables)
         self._store.close()
         return entries
+
+    def _build_index(
+        self,
+        schema: DatabaseSchema,
+        definition: IndexDefinition,
+        owner_pages: Iterable[list[KeyOwner]],
+        written: Callable[[int], None],
+    ) -> None:
+        plan, clusters = plan_index(schema.id, definition), schema.class_clusters(definition.class_name)
+        try:
+            fill(self._engine, schema.id, plan, clusters, wal=False, written=written)
+        except DuplicateKey as error:
+            detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
+            raise UnfitIndex(schema.name, definition.name, detail) from None
+        except InvalidDocument as error:
+            detail = "record {where} does not fit: {detail}".format_map(error.fields)
+            raise UnfitIndex(schema.name, definition.name, detail) from None
+        for owners in owner_pages:
+            entries = {plan.prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
+            batch = self._engine.new_batch()
+            self._engine.add_changes(batch, {INDEXES: entries})
+            self._engine.write(batch, wal=False)
+            written(0)
 
     def _load_pages(self, index: int) -> None:
         stamp = keys.STAMP.pack(index)

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import ReusableContent, SegmentLocation
 from nodes.worker.walk import CheckpointWalk, PageSample, SnapshotSource
@@ -32,6 +34,7 @@ from quiesce.snapshot import (
     content_id,
     digest,
 )
+from quiesce.snapshot.manifest import NAMED_INDEXES, SourceState, UnbuiltIndex
 from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import Database
 
@@ -63,6 +66,7 @@ class SnapshotMaker:
         progress: Callable[[SnapshotCounts], None],
         sample: PageSample | None = None,
     ) -> None:
+        self._source = source
         self._repository = repository
         self._known = known
         self._walk = CheckpointWalk(source, known.base, limit, progress, sample)
@@ -90,7 +94,17 @@ class SnapshotMaker:
             pipeline.close()
         self.counts.bytes_uploaded = pipeline.bytes_uploaded
         table_digest, table_size = self._repository.put_table(table, self._known.avoid)
-        return self._draft(request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms)
+        draft = self._draft(request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms)
+        return replace(draft, source=self._source_state(databases))
+
+    def _source_state(self, databases: Iterable[Database]) -> SourceState:
+        unbuilt = [
+            UnbuiltIndex(database.name, index.name, failed=bool(index.build.failure))
+            for database in databases
+            for index in database.indexes
+            if index.HasField("build")
+        ]
+        return SourceState(self._source.level, self._source.next_database, unbuilt[:NAMED_INDEXES], len(unbuilt))
 
     def _draft(self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int) -> Manifest:
         base = self._known.base

@@ -25,6 +25,7 @@ from quiesce.snapshot import (
     database_segments,
     digest,
 )
+from quiesce.snapshot.pages import FULL_STATE_LEVEL
 from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import Database
 
@@ -52,6 +53,8 @@ class CheckpointWalk:
         self._progress = progress
         self._sample = sample
         self.counts = SnapshotCounts()
+        # Whether the pages include the id allocation and the owners of DICTIONARY keys.
+        self.full_state = source.level >= FULL_STATE_LEVEL
 
     def begin(self, log_position: ManifestPosition, names: tuple[str, ...]) -> list[Database]:
         """Check the log position of the checkpoint, and return the databases to read; without names, all of them.
@@ -75,7 +78,7 @@ class CheckpointWalk:
     def go(self, databases: Sequence[Database], segments: Segments) -> None:
         """Pass every segment to `segments`. Raises the errors of `segments`, and DamagedStore."""
         for number, database in enumerate(databases):
-            self._add_page((number, DATABASE_PAGE, 0), 0, database_segments(database), segments)
+            self._add_definition(number, database, segments)
             for cluster, page, stamp in self._source.pages(database.id):
                 unchanged = self._unchanged(database, cluster, page, stamp)
                 if unchanged is not None:
@@ -84,6 +87,23 @@ class CheckpointWalk:
                 read = self._source.segments(database.id, cluster, page)
                 self._add_page((number, cluster, page), stamp, read, segments)
                 self.counts.bytes_uploaded = segments.bytes_uploaded
+
+    def _add_definition(self, number: int, database: Database, segments: Segments) -> None:
+        """Add the pages of a database that have no records."""
+        definition = Database()
+        definition.CopyFrom(database)
+        if not self.full_state:
+            definition.ClearField("allocation")
+        self._add_page((number, DATABASE_PAGE, 0), 0, database_segments(definition), segments)
+        if self.full_state:
+            for page, raw in self._source.owner_pages(database, self._count_read):
+                self.counts.pages_total += 1
+                self._add_page((number, DATABASE_PAGE, page), 0, [(raw, 0)], segments)
+
+    def _count_read(self, length: int) -> None:
+        self._limit.take(length)
+        self.counts.bytes_read += length
+        self._progress(self.counts)
 
     def _unchanged(
         self, database: Database, cluster: int, page: int, stamp: int
@@ -142,9 +162,16 @@ def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, nam
     return _content_id(walk, walk.begin(log_position, names))
 
 
-def content_id_of(source: SnapshotSource, progress: Callable[[SnapshotCounts], None] = lambda _: None) -> str:
-    """Return the content id that a snapshot of all databases of a store would have."""
-    return _content_id(CheckpointWalk(source, None, Throttle(0), progress), chosen(source.databases(), ()))
+def content_id_of(
+    source: SnapshotSource, progress: Callable[[SnapshotCounts], None] = lambda _: None, names: tuple[str, ...] = ()
+) -> str:
+    """Return the content id that a snapshot of the named databases, or of all, would have at the highest level.
+
+    The level of the store does not count: a restored store begins at the lowest level, whatever its snapshot had.
+    """
+    walk = CheckpointWalk(source, None, Throttle(0), progress)
+    walk.full_state = True
+    return _content_id(walk, chosen(source.databases(), names))
 
 
 def _content_id(walk: CheckpointWalk, databases: Sequence[Database]) -> str:
@@ -199,8 +226,19 @@ class SnapshotSource(Protocol):
     def applied(self) -> tuple[int, int]:
         """The (index, term) of the last applied entry."""
 
+    @property
+    def level(self) -> int:
+        """The level of the cluster."""
+
+    @property
+    def next_database(self) -> int:
+        """The lowest id that no database has ever had."""
+
     def databases(self) -> list[Database]:
         """Return the databases, without `system`."""
+
+    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterable[tuple[int, bytes]]:
+        """Yield (page number, bytes) of the owner pages. `on_read` gets numbers of bytes that were read for them."""
 
     def pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
         """Yield (cluster, page, stamp) of every page that was ever written, in order."""

@@ -50,7 +50,7 @@ from quiesce.v1.backup_pb2 import (
     JobProgress,
 )
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
-from quiesce.v1.node_pb2 import Member, RestoreProgress
+from quiesce.v1.node_pb2 import Member, RestoreExclusions, RestoreProgress
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.retention_pb2 import (
     ApplyRetentionResponse,
@@ -363,11 +363,16 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         return self._read(lambda stub: stub.Verify, request, "the check of the snapshot")
 
     def restore(
-        self, snapshot_id: str, members: Mapping[int, str], *, repository: str = ""
+        self,
+        snapshot_id: str,
+        members: Mapping[int, str],
+        *,
+        repository: str = "",
+        exclusions: RestoreExclusions | None = None,
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into nodes that were started for a restore. They form a new cluster.
 
-        `members` contains the address of each node by its id.
+        `members` contains the address of each node by its id. `exclusions` names databases and indexes to leave out.
         """
         if not isinstance(members, Mapping):
             raise arguments.wrong("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
@@ -378,6 +383,7 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             members=[
                 arguments.message(Member, node_id=node_id, address=address) for node_id, address in members.items()
             ],
+            exclusions=exclusions,
         )
         return self._read(lambda stub: stub.Restore, request, "the restore", once=True)
 

@@ -19,10 +19,12 @@ from quiesce.snapshot.manifest import Manifest
 from quiesce.snapshot.pages import (
     DATABASE_PAGE,
     MAX_PAGE_BYTES,
+    KeyOwner,
     PageTable,
     SegmentRow,
     content_id,
     decode_database_page,
+    decode_key_owners,
     segment_records,
 )
 from quiesce.v1.database_pb2 import Database
@@ -30,9 +32,15 @@ from quiesce.v1.record_pb2 import Record, ScanResponse
 
 
 class SegmentReader:
-    """Reads the segments of one snapshot in any order. `bytes_read` counts the bytes read from the repository."""
+    """Reads the segments of one snapshot in any order. `bytes_read` counts the bytes read from the repository.
 
-    def __init__(self, repository: Repository, manifest: Manifest, table: PageTable) -> None:
+    Without `whole_packs`, only the segments that are read must be undamaged. Each is then a request of its own.
+    """
+
+    def __init__(
+        self, repository: Repository, manifest: Manifest, table: PageTable, *, whole_packs: bool = True
+    ) -> None:
+        self._whole_packs = whole_packs
         self._repository = repository
         self._table = table
         self._name = storage.table(manifest.table.digest)
@@ -65,7 +73,7 @@ class SegmentReader:
             DamagedObject: the page of the database is missing, was changed, or belongs to another database.
         """
         name = self._table.databases[number].name
-        rows = [row for row in self._table.rows if row.database == number and row.cluster == DATABASE_PAGE]
+        rows = [row for row in self._table.rows if row.place[:3] == (number, DATABASE_PAGE, 0)]
         if not rows:
             raise self._repository.damaged(self._name, f"it has no page for database {name}")
         if (length := sum(row.raw_length for row in rows)) > MAX_PAGE_BYTES:
@@ -80,10 +88,22 @@ class SegmentReader:
             raise self._repository.damaged(self._name, f"the page of database {name} is that of {database.name}")
         return database
 
+    def read_key_owners(self, row: SegmentRow) -> list[KeyOwner]:
+        """Return the content of the owner page in `row`.
+
+        Raises:
+            DamagedObject: the page is missing or was changed.
+        """
+        try:
+            return decode_key_owners(self.read(row))
+        except MalformedObject as error:
+            pack = storage.pack(self._packs[row.pack])
+            raise self._repository.damaged(pack, f"at byte {row.offset}: {error}") from error
+
     def _frame(self, name: str, row: SegmentRow) -> bytes:
         kept = self._kept.get(row.pack)
-        if kept is None and row.pack in self._checked:
-            # This pack was checked, and is no longer in memory. To read it whole for each segment would take too long.
+        if kept is None and (row.pack in self._checked or not self._whole_packs):
+            # A checked pack may no longer be in memory. To read it whole for each segment would take too long.
             try:
                 frame = self._repository.objects.get_range(name, row.offset, row.stored_length)
             except FileNotFoundError:
@@ -172,6 +192,8 @@ def verify_snapshot(
         raw = reader.read(row)
         if row.cluster != DATABASE_PAGE:
             _check_count(repository, table, row, raw)
+        elif row.page:
+            reader.read_key_owners(row)
         if progress is not None:
             progress(VerifyStep(len(rows), done, reader.bytes_read))
     for number in range(len(table.databases)):
@@ -221,6 +243,7 @@ class SnapshotContents:
         rows = [row for row in self._table.rows if row.database == number and row.cluster != DATABASE_PAGE]
         definition = self._reader.read_database(number)
         definition.id = self._table.databases[number].id
+        definition.ClearField("allocation")
         counts: Counter[int] = Counter()
         for row in rows:
             counts[row.cluster] += row.records

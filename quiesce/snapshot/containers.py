@@ -7,6 +7,7 @@ are in docs/formats: repository.md, "Sealed JSON", and snapshot.md, "Pack".
 from __future__ import annotations
 
 import json
+import math
 import struct
 import sys
 from collections.abc import Sequence
@@ -109,7 +110,9 @@ class PackBuilder:
 
     def fits(self, frame: bytes) -> bool:
         """Return whether `frame` fits into the pack. The first frame always fits."""
-        return not self._entries or self.size + len(frame) <= PACK_BYTES
+        # With tiny segments, the index is larger than the frames. A kibibyte stays free for the tail and for `vary`.
+        before_index = MAX_PACK_BYTES - len(self._entries) * _ENTRY.size - 1024
+        return not self._entries or self.size + len(frame) <= min(PACK_BYTES, before_index)
 
     def add(self, raw_digest: bytes, frame: bytes, raw_length: int) -> int:
         """Append a compressed segment and return its offset in the pack."""
@@ -169,14 +172,28 @@ _ZEROS = b"0" * _DIGITS
 
 
 def seal(document: dict[str, Any] | msgspec.Struct) -> bytes:
-    """Return `document` as JSON text whose first key, `checksum`, covers every byte of it. `format` comes next."""
-    values: dict[str, Any] = msgspec.to_builtins(document)
+    """Return `document` as JSON text whose first key, `checksum`, covers every byte of it. `format` comes next.
+
+    JSON lacks some values of Python. A number that is not finite becomes null, and an unpaired surrogate becomes `?`.
+    """
+    values: dict[str, Any] = _json_value(msgspec.to_builtins(document))
     first = {"checksum": _ZEROS.decode(), **({"format": values.pop("format")} if "format" in values else {})}
     text = json.dumps({**first, **values}, indent=1, separators=(",", ":")).encode() + b"\n"
     # The checksum directly follows the brace, independent of the indentation of the rest.
     text = b"{" + text[1:].lstrip()
     checksum = blake3(text).hexdigest().encode()
     return _PREFIX + checksum + text[len(_PREFIX) + _DIGITS :]
+
+
+def _json_value(value: Any) -> Any:
+    if isinstance(value, str):
+        # Arguments and file names have surrogates for bytes that are not UTF-8.
+        return value.encode(errors="replace").decode()
+    if isinstance(value, dict):
+        return {_json_value(key): _json_value(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_json_value(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def unseal(data: bytes) -> dict[str, Any]:

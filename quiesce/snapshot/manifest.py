@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from quiesce.errors import SnapshotTooLarge
+from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.limits import DATABASES
 from quiesce.snapshot.containers import MAX_PACK_BYTES, SEALED_BYTES, MalformedObject, seal, unseal, unseal_as
 from quiesce.snapshot.pages import MAX_TABLE_BYTES
@@ -41,6 +41,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
 # The limit of the coordinator.
 _POLICIES = 1_000
+NAMED_INDEXES = 1_000
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
@@ -103,6 +104,25 @@ class PolicyDocument(msgspec.Struct, frozen=True):
     policy: Annotated[str, msgspec.Meta(max_length=1 << 20)]
 
 
+class UnbuiltIndex(msgspec.Struct, frozen=True):
+    """An index that is not in the snapshot. It was being built, or its build had `failed`."""
+
+    database: Name
+    name: Name
+    failed: bool
+
+
+class SourceState(msgspec.Struct, frozen=True):
+    """Facts about the cluster at the log position that are not part of the content id."""
+
+    level: Count
+    # The lowest id that no database has ever had.
+    next_database: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
+    # The first NAMED_INDEXES of them, and the number of all.
+    unbuilt_indexes: Annotated[list[UnbuiltIndex], msgspec.Meta(max_length=NAMED_INDEXES)]
+    unbuilt_index_count: Count
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot. The worker creates the manifest, and the coordinator adds what only it knows before publishing."""
 
@@ -133,6 +153,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     manual_run: bool = False
     # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
     policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_POLICIES)] | None = None
+    # None: a node or a coordinator before version 0.3.0 took part.
+    source: SourceState | None = None
     format: int = FORMAT_VERSION
 
     def holds_databases_of(self, other: Manifest) -> bool:
@@ -147,10 +169,15 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
     Raises:
         SnapshotTooLarge: it names more packs than readers accept.
+        SnapshotUnreadable: readers would refuse a value.
     """
     data = seal(manifest)
     if len(data) > SEALED_BYTES:
         raise SnapshotTooLarge(object="manifest", size=len(data), limit=SEALED_BYTES)
+    try:
+        decode_manifest(data)
+    except MalformedObject as error:
+        raise SnapshotUnreadable(object="manifest", detail=error) from error
     return data
 
 

@@ -10,8 +10,9 @@ RFC 9162, section 2.1.1, with BLAKE3-256 instead of SHA-256. Formats: docs/forma
 from __future__ import annotations
 
 import json
+import math
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Annotated, Any
 
@@ -20,9 +21,9 @@ import msgspec
 from blake3 import blake3
 from google.protobuf import json_format
 
-from quiesce.errors import SnapshotTooLarge
+from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.snapshot.containers import MAX_PACK_BYTES, MAX_SEGMENT_BYTES, MalformedObject, decompress_frame
-from quiesce.v1.database_pb2 import Database, DatabaseState
+from quiesce.v1.database_pb2 import Database, DatabaseState, IdAllocation
 
 # A segment ends before the record that would make it longer than this.
 SEGMENT_BYTES = 4 << 20
@@ -44,11 +45,27 @@ def segment_records(raw: bytes) -> int:
     return int(count)
 
 
+# From this level of the cluster on, a snapshot has the id allocation and the owners of DICTIONARY keys. Below it, all
+# replicas must compute the content id of version 0.2.0.
+FULL_STATE_LEVEL = 3
 _FORMAT = "quiesce-database/1"
+_FORMAT_WITH_ALLOCATION = "quiesce-database/2"
+# The largest `float` of protobuf, and the text that ProtoJSON writes for it. Its parser refuses this text.
+_MAX_FLOAT, _MAX_FLOAT_ROUNDED = float.fromhex("0x1.fffffep127"), 3.4028235e38
 # A longer page is split into several segments. This happens if an import has preserved many sections.
 _SEGMENT_BYTES = 4 << 20
 # A definition has at most 8 MiB (`DEFINITION_BYTES` in quiesce.limits). As JSON it can take seven times as much.
 MAX_PAGE_BYTES = 64 << 20
+
+
+def allocation_of(database: Database) -> IdAllocation:
+    """Return the id allocation of a database. If it has none, the next ids follow the highest ones that exist."""
+    if database.HasField("allocation"):
+        return database.allocation
+    return IdAllocation(
+        next_cluster=max((cluster.id for cluster in database.clusters), default=-1) + 1,
+        next_index=max((index.id for index in database.indexes), default=0) + 1,
+    )
 
 
 def encode_database_page(database: Database) -> bytes:
@@ -57,6 +74,9 @@ def encode_database_page(database: Database) -> bytes:
     Values that each cluster assigns by itself are left out: the id, the time of the last change, and the record counts.
     The state is included only if it is IMPORTING, so that an unfinished import is not restored as a complete database.
     An index that is not built yet is left out: a restore builds all indexes, and would fail at a duplicate key.
+
+    The id allocation is left out if it follows from the rest. So a store that was restored from a snapshot without it
+    has the content id of that snapshot.
     """
     kept = Database()
     kept.CopyFrom(database)
@@ -69,14 +89,28 @@ def encode_database_page(database: Database) -> bytes:
         kept.ClearField("state")
     for cluster in kept.clusters:
         cluster.ClearField("records")
+    kept.ClearField("allocation")
+    if database.HasField("allocation") and database.allocation != allocation_of(kept):
+        kept.allocation.CopyFrom(database.allocation)
     document = json_format.MessageToDict(kept, preserving_proto_field_name=True)
-    document["format"] = _FORMAT
+    document["format"] = _FORMAT_WITH_ALLOCATION if kept.HasField("allocation") else _FORMAT
     return json.dumps(document, sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
 
 
 def database_segments(database: Database) -> list[tuple[bytes, int]]:
-    """Return the page of a database in segments, each with its number of records, which is 0."""
+    """Return the page of a database in segments, each with its number of records, which is 0.
+
+    Raises:
+        SnapshotUnreadable: readers would refuse the page, or would read another definition from it.
+    """
     page = encode_database_page(database)
+    what = f"page of database `{database.name}`"
+    try:
+        decoded = decode_database_page(page)
+    except MalformedObject as error:
+        raise SnapshotUnreadable(object=what, detail=error) from error
+    if encode_database_page(decoded) != page:
+        raise SnapshotUnreadable(object=what, detail="it changes when it is read")
     return [(page[start : start + _SEGMENT_BYTES], 0) for start in range(0, len(page), _SEGMENT_BYTES)]
 
 
@@ -86,22 +120,73 @@ def decode_database_page(raw: bytes) -> Database:
     Raises:
         MalformedObject: the bytes are not a database page of a known version.
     """
+    if len(raw) > MAX_PAGE_BYTES:
+        raise MalformedObject(f"a database page has {len(raw)} bytes, and the limit is {MAX_PAGE_BYTES}")
     try:
-        document: dict[str, Any] = json.loads(raw)
+        document: dict[str, Any] = json.loads(raw, parse_float=_parse_float)
         found = document.pop("format")
-        if found != _FORMAT:
-            raise MalformedObject(f"a database page has format {found!r}, not {_FORMAT!r}")
+        expected = _FORMAT_WITH_ALLOCATION if "allocation" in document else _FORMAT
+        if found != expected:
+            raise MalformedObject(f"a database page has format {found!r}, not {expected!r}")
         database = json_format.ParseDict(document, Database())
     except (json_format.ParseError, ValueError, KeyError, AttributeError, TypeError, RecursionError) as error:
         if isinstance(error, MalformedObject):
             raise
         raise MalformedObject(f"a database page cannot be read: {type(error).__name__}: {error}") from error
+    if any(cluster >= 1 << 15 for cluster in database.allocation.dropped_clusters):
+        raise MalformedObject("a database page has an invalid id of a dropped record cluster")
     if database.state == DatabaseState.DATABASE_STATE_UNSPECIFIED:
         database.state = DatabaseState.DATABASE_STATE_ONLINE
     return database
 
 
-# Used instead of a record cluster for the page that describes the database. It sorts before the records.
+def _parse_float(text: str) -> float:
+    number = float(text)
+    return math.copysign(_MAX_FLOAT, number) if abs(number) == _MAX_FLOAT_ROUNDED else number
+
+
+# A key of a DICTIONARY index, without the ids of database and index, and the id of its record. None: no record has it.
+KeyOwner = tuple[bytes, tuple[int, int] | None]
+_OWNERS_MAGIC = b"QKO\x01"
+# Length of the key, record cluster (-1: none), position.
+_OWNER = struct.Struct(">HhQ")
+# The number of an owner page is the id of its index, followed by this many bits that count its pages.
+OWNER_PAGE_BITS = 21
+
+
+def encode_key_owners(owners: Iterable[KeyOwner]) -> Iterator[bytes]:
+    """Yield owner pages of about SEGMENT_BYTES at most. Without owners there is none."""
+    page = bytearray(_OWNERS_MAGIC)
+    for key, rid in owners:
+        if len(page) >= SEGMENT_BYTES:
+            yield bytes(page)
+            del page[len(_OWNERS_MAGIC) :]
+        page += _OWNER.pack(len(key), *(rid or (-1, 0))) + key
+    if page != _OWNERS_MAGIC:
+        yield bytes(page)
+
+
+def decode_key_owners(raw: bytes) -> list[KeyOwner]:
+    """Return the content of an owner page.
+
+    Raises:
+        MalformedObject: the bytes are not an owner page of a known version.
+    """
+    if not raw.startswith(_OWNERS_MAGIC):
+        raise MalformedObject(f"an owner page begins with {raw[:4].hex()}, not {_OWNERS_MAGIC.hex()}")
+    owners: list[KeyOwner] = []
+    offset = len(_OWNERS_MAGIC)
+    while offset + _OWNER.size <= len(raw):
+        length, cluster, position = _OWNER.unpack_from(raw, offset)
+        offset += _OWNER.size + length
+        owners.append((raw[offset - length : offset], None if cluster < 0 else (cluster, position)))
+    if offset != len(raw):
+        raise MalformedObject("an owner page ends inside a key")
+    return owners
+
+
+# Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
+# owner pages. They sort before the records.
 DATABASE_PAGE = -1
 # The size before compression. A row takes about 80 bytes, so this is enough for 1.6 million pages.
 MAX_TABLE_BYTES = 128 << 20
@@ -178,11 +263,16 @@ def encode_table(table: PageTable, nonce: bytes = b"") -> bytes:
     Raises:
         MalformedObject: rows are out of order, or refer to a database or pack that is not in the table.
         SnapshotTooLarge: there are more rows than readers accept.
+        SnapshotUnreadable: readers would refuse a value.
     """
     _check(table)
     packed = msgspec.msgpack.encode(table)
     if len(packed) > MAX_TABLE_BYTES:
         raise SnapshotTooLarge(object="page table", size=len(packed), limit=MAX_TABLE_BYTES)
+    try:
+        msgspec.msgpack.decode(packed, type=PageTable)
+    except msgspec.ValidationError as error:
+        raise SnapshotUnreadable(object="page table", detail=error) from error
     frame: bytes = lz4.frame.compress(packed, content_checksum=True, store_size=True)
     skipped = _SKIPPED.pack(_SKIPPED_MAGIC, len(nonce)) + nonce if nonce else b""
     return _TABLE_MAGIC + frame + skipped

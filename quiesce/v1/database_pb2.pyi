@@ -75,6 +75,7 @@ class Database(_message.Message):
     CHANGED_AT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PRESERVED_FIELD_NUMBER: _builtins.int
+    ALLOCATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     """Unique in the cluster. Never used again."""
@@ -93,6 +94,10 @@ class Database(_message.Message):
     def preserved(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Parts of an import that Quiesce does not use, as JSON by section. An export contains them again."""
 
+    @_builtins.property
+    def allocation(self) -> Global___IdAllocation:
+        """Only in the database page of a snapshot. Never set in answers."""
+
     def __init__(
         self,
         *,
@@ -105,14 +110,66 @@ class Database(_message.Message):
         changed_at: _builtins.int = ...,
         request_id: _builtins.str = ...,
         preserved: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        allocation: Global___IdAllocation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Database: _TypeAlias = Database  # noqa: Y015
+
+@_typing.final
+class IdAllocation(_message.Message):
+    """The ids that a database has used or reserved. They are never used again, because links may still name them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DroppedClustersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NEXT_CLUSTER_FIELD_NUMBER: _builtins.int
+    NEXT_INDEX_FIELD_NUMBER: _builtins.int
+    DROPPED_CLUSTERS_FIELD_NUMBER: _builtins.int
+    next_cluster: _builtins.int
+    """The lowest ids that were never used."""
+    next_index: _builtins.int
+    @_builtins.property
+    def dropped_clusters(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The next position of each dropped record cluster, by its id. A request may choose this id again."""
+
+    def __init__(
+        self,
+        *,
+        next_cluster: _builtins.int = ...,
+        next_index: _builtins.int = ...,
+        dropped_clusters: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped_clusters", b"dropped_clusters", "next_cluster", b"next_cluster", "next_index", b"next_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IdAllocation: _TypeAlias = IdAllocation  # noqa: Y015
 
 @_typing.final
 class RecordCluster(_message.Message):

@@ -998,12 +998,15 @@ class RestoreNodeRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    EXCLUSIONS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
     """The id of the new cluster."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    @_builtins.property
+    def exclusions(self) -> Global___RestoreExclusions: ...
     def __init__(
         self,
         *,
@@ -1011,14 +1014,43 @@ class RestoreNodeRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
+        exclusions: Global___RestoreExclusions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreNodeRequest: _TypeAlias = RestoreNodeRequest  # noqa: Y015
+
+@_typing.final
+class RestoreExclusions(_message.Message):
+    """The parts of a snapshot that a restore leaves out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASES_FIELD_NUMBER: _builtins.int
+    INDEXES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Each has the form DATABASE/INDEX."""
+
+    def __init__(
+        self,
+        *,
+        databases: _abc.Iterable[_builtins.str] | None = ...,
+        indexes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreExclusions: _TypeAlias = RestoreExclusions  # noqa: Y015
 
 @_typing.final
 class RestoreProgress(_message.Message):
@@ -1033,6 +1065,7 @@ class RestoreProgress(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     RECORDS_CHECKED_FIELD_NUMBER: _builtins.int
+    EXCLUSIONS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1042,6 +1075,10 @@ class RestoreProgress(_message.Message):
     done: _builtins.bool
     step: Global___RestoreStep.ValueType
     records_checked: _builtins.int
+    @_builtins.property
+    def exclusions(self) -> Global___RestoreExclusions:
+        """What the node leaves out. Version 0.2.0 ignores the exclusions of a request, and does not set this."""
+
     def __init__(
         self,
         *,
@@ -1054,10 +1091,11 @@ class RestoreProgress(_message.Message):
         done: _builtins.bool = ...,
         step: Global___RestoreStep.ValueType = ...,
         records_checked: _builtins.int = ...,
+        exclusions: Global___RestoreExclusions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

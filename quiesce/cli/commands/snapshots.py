@@ -30,7 +30,8 @@ from quiesce.repository import Repository, VerifyStep, open_repository, storage,
 from quiesce.repository.garbage import GRACE_MS, Collected, collect
 from quiesce.repository.removal import exists, held, keep_enough, pin, remove_snapshot, unpin
 from quiesce.repository.summary import summarise, summarise_all
-from quiesce.snapshot.manifest import LATEST
+from quiesce.snapshot.manifest import LATEST, Manifest
+from quiesce.snapshot.omissions import omissions
 from quiesce.text import ago_text, amount, clock_ms, one_line, rfc3339, size_text, time_text
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -183,6 +184,7 @@ def show(output: Output, snapshot_id: str, cluster_id: str, repository: str, coo
     summary, facts = _read(snapshot_id, cluster_id, repository, coordinator)
     lines = summary_lines(summary)
     lines["Confirmed by"] = confirmed_text(summary.content_id, facts["replica_content_ids"])
+    lines["Left out"] = "; ".join(omissions(msgspec.convert(facts, Manifest)))
     try:
         impact = facts["impact"] or {}
         if "drained" in impact:

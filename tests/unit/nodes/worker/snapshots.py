@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.levels import LEVEL
 from nodes.store import Store, StoreLoader
 from nodes.store.loader import StoredRecords
 from nodes.worker.messages import SnapshotCounts
@@ -53,6 +54,8 @@ class MemoryStore:
     stamps: dict[tuple[int, int, int], int] = field(default_factory=dict)
     index: int = 10
     term: int = 2
+    level: int = LEVEL
+    next_database: int = 1
     pages_read: list[tuple[int, int, int]] = field(default_factory=list)
 
     @property
@@ -83,6 +86,9 @@ class MemoryStore:
 
     def databases(self) -> list[Database]:
         return list(self.definitions)
+
+    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
+        return []
 
     def pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         for (database, cluster, page), stamp in sorted(self.stamps.items()):

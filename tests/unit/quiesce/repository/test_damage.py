@@ -67,12 +67,17 @@ def changed(**fields: Any) -> Callable[[Path], None]:
     return write
 
 
+def with_surrogate(path: Path) -> None:
+    changed(cluster_id="surrogate")(path)
+    path.write_bytes(reseal(path.read_bytes().replace(b"surrogate", rb"\ud800")))
+
+
 MANIFESTS = [
     changed(log_position={"term": 1, "index": 10**30, "time_ms": 0, "epoch": 1}),
     changed(log_position={"term": 1, "index": -1, "time_ms": 0, "epoch": 1}),
     changed(started_ms=10**18),
     changed(node_id=1 << 70),
-    changed(cluster_id="\ud800"),
+    with_surrogate,
     changed(policy="x" * 100_000),
     changed(replica_content_ids={"node": "c0ffee"}),
     changed(table={"digest": "../../../../etc/passwd", "size": 10, "rows": 1}),

@@ -98,7 +98,7 @@ def test_any_byte_that_was_changed_is_found() -> None:
 
 
 def test_a_format_of_the_future_is_refused_by_its_number() -> None:
-    future = encode_manifest(msgspec.structs.replace(MANIFEST, format=2))
+    future = seal(msgspec.structs.replace(MANIFEST, format=2))
     with pytest.raises(MalformedObject, match="format 2 is not known"):
         decode_manifest(future)
 
@@ -107,7 +107,7 @@ def test_a_format_of_the_future_is_refused_by_its_number() -> None:
 def test_what_is_no_name_for_a_snapshot(snapshot_id: str) -> None:
     assert not is_snapshot_id(snapshot_id)
     with pytest.raises(MalformedObject):
-        decode_manifest(encode_manifest(msgspec.structs.replace(MANIFEST, snapshot_id=snapshot_id)))
+        decode_manifest(seal(msgspec.structs.replace(MANIFEST, snapshot_id=snapshot_id)))
 
 
 def test_new_ids_tell_when() -> None:
@@ -218,7 +218,7 @@ def test_rows_that_make_no_table_are_refused(rows: list[SegmentRow]) -> None:
 
 
 def test_a_table_for_ten_million_records_is_small() -> None:
-    rows = [row(page=page, offset=page * 200_000) for page in range(10_000)]
+    rows = [row(page=page, offset=page % 160 * 200_000) for page in range(10_000)]
     rows = [msgspec.structs.replace(r, digest=blake3(str(r.page).encode()).digest(), stamp=10**7) for r in rows]
     data = encode_table(PageTable([TableDatabase("a", 1)], [bytes(32)], rows))
     assert len(data) < 1_000_000

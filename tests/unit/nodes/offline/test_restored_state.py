@@ -1,0 +1,253 @@
+"""State beside the records: what a snapshot has of it, and what a restore leaves out."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.store import CheckpointReader, keys
+from nodes.store.engine import INDEXES, RECORDS
+from nodes.worker.walk import content_id_of
+from quiesce.cli.main import run
+from quiesce.errors import ExitCode, InvalidRequest
+from quiesce.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
+from quiesce.snapshot import DATABASE_PAGE, Manifest
+from quiesce.snapshot.omissions import NEVER_INCLUDED
+from quiesce.v1 import database_pb2 as db
+from quiesce.v1.node_pb2 import RestoreExclusions
+from tests.unit.nodes.offline.restored import back_up, new_replica, restored_replica
+from tests.unit.nodes.state import entries
+from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, new_index
+
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Repository:
+    return open_repository(tmp_path / "repository", create=True)
+
+
+@pytest.fixture
+def people(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Replica]:
+    """A database with class A in record cluster 6. An indirect parameter is the level."""
+    replica = new_replica(tmp_path / "original", *getattr(request, "param", ()))
+    replica.ok(new_database(), alter(new_class("A")))
+    yield replica
+    replica.state.close()
+
+
+def restored(replica: Replica, repository: Repository) -> Replica:
+    back_up(replica, repository, "s1")
+    return restored_replica(replica.directory.parent / "restored", repository, "s1")
+
+
+def restore_arguments(repository: Repository) -> list[str]:
+    data = Path(repository.location).parent / "new"
+    return ["restore", "s1", f"--repository={repository.location}", f"--data={data}", "--nodes=1"]
+
+
+def printed_options(error: str) -> list[str]:
+    match = re.search(r"[Aa]dd `(--without-.*?)` to restore", " ".join(error.split()))
+    assert match, error
+    return shlex.split(match[1])
+
+
+def take_over_dictionary_keys(replica: Replica) -> None:
+    """Give key `a` to the lower record id, and delete key `b` with its owner."""
+    replica.ok(alter(new_index("A", "k", kind="DICTIONARY")))
+    replica.write(*(create("A", k=key) for key in "xabb"))
+    replica.write(entries.update(6, 0, body("A", k="a")), entries.delete(6, 3))
+    assert replica.index("A.k") == [(b"\x02a\x00\x00", 6, 0)]
+
+
+@pytest.mark.parametrize(
+    "change", [db.SchemaChange(drop_class="A"), db.SchemaChange(reserve_ids=db.ReserveIds(cluster=20))]
+)
+def test_used_and_reserved_cluster_ids_are_not_used_again(
+    people: Replica, repository: Repository, change: db.SchemaChange
+) -> None:
+    people.ok(alter(change))
+    clusters = [
+        replica.ok(alter(new_class("Salary")))[0].database.clusters[-1].id
+        for replica in (restored(people, repository), people)
+    ]
+    assert clusters[0] == clusters[1] > 6
+
+
+def test_positions_of_a_dropped_cluster_continue(people: Replica, repository: Repository) -> None:
+    people.write(create("A"), create("A"))
+    people.ok(alter(new_class("B"), db.SchemaChange(drop_class="A")))
+    again = db.SchemaChange(create_cluster=db.RecordCluster(id=6, name="again"))
+    assert restored(people, repository).ok(alter(again))[0].database.clusters[6].next_position == 2
+
+
+def test_database_ids_continue_although_system_is_new(people: Replica, repository: Repository, tmp_path: Path) -> None:
+    people.ok(new_database("system"), new_database("gone"), command(drop_database=db.DropDatabaseRequest(name="gone")))
+    manifest = back_up(people, repository, "s1")
+    repository.publish_manifest(replace(manifest, snapshot_id="s2", policies=[]))
+    replica = restored_replica(tmp_path / "restored", repository, "s2")
+    assert replica.refused(new_database("system"))[0] == "DATABASE_EXISTS"
+    assert replica.ok(new_database("next"))[0].database.id == 4
+
+
+def test_dictionary_keys_keep_their_owners(people: Replica, repository: Repository) -> None:
+    take_over_dictionary_keys(people)
+    assert restored(people, repository).index("A.k") == people.index("A.k")
+    verify_snapshot(repository, "s1")
+
+
+def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repository: Repository) -> None:
+    people.ok(alter(new_index("A", "k", kind="DICTIONARY")))
+    people.write(*(create("A", k=str(number // 2)) for number in range(4000)))
+    people.write(*(entries.delete(6, position) for position in range(1, 4000, 4)))
+    first = back_up(people, repository, "s1")
+    assert sum(row.cluster == DATABASE_PAGE for row in repository.read_table(first).rows) == 5
+    people.write(entries.delete(6, 3))
+    # The page of the record, and its owner page.
+    assert back_up(people, repository, "s2").totals.pages_uploaded == 2
+
+
+@pytest.mark.parametrize("people", [(2,)], indirect=True)
+def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository: Repository, capsys: Capture) -> None:
+    take_over_dictionary_keys(people)
+    people.ok(alter(new_class("B")), alter(db.SchemaChange(drop_class="B")))
+    manifest = back_up(people, repository, "s1")
+    table = repository.read_table(manifest)
+    [row] = [row for row in table.rows if row.cluster == DATABASE_PAGE]
+    page = json.loads(SegmentReader(repository, manifest, table).read(row))
+    assert (page["format"], "allocation" in page) == ("quiesce-database/1", False)
+    assert run(restore_arguments(repository)) == 0
+    printed = capsys.readouterr().out
+    assert "ids of dropped record clusters" in printed
+    assert "owners of DICTIONARY keys" in printed
+    # A drill computes the content id again after the level has risen.
+    replica = new_replica(people.directory.parent / "new" / "node-1")
+    replica.state.store.checkpoint(people.directory / "risen")
+    with CheckpointReader(people.directory / "risen") as reader:
+        assert content_id_of(reader) == manifest.content_id
+
+
+@pytest.mark.parametrize("people", [(2,), (3,)], indirect=True)
+@pytest.mark.parametrize("oversize", [3.4028234e38, -3.4028234e38])
+def test_the_largest_float_restores(people: Replica, repository: Repository, oversize: float) -> None:
+    [outcome] = people.ok(alter(new_class("B", oversize=oversize)))
+    with restored(people, repository).state.store.view() as view:
+        assert view.database("people").classes == outcome.database.classes
+
+
+def test_show_and_restore_name_what_is_left_out(people: Replica, repository: Repository, capsys: Capture) -> None:
+    people.write(create("A", k="same"), create("A", k="same"))
+    people.ok(entries.in_steps(new_index("A", "k"), new_index("A", "n")), entries.build(1, 10))
+    back_up(people, repository, "s1")
+    for arguments in (
+        ["snapshots", "show", "s1", f"--repository={repository.location}"],
+        restore_arguments(repository),
+    ):
+        assert run(arguments) == 0
+        printed = " ".join(capsys.readouterr().out.split())
+        assert "index `A.k` of database `people`: its build had failed" in printed
+        assert "index `A.n` of database `people`: it was being built" in printed
+        assert "DICTIONARY" not in printed
+    assert all(text in printed for text in NEVER_INCLUDED.values())
+
+
+@pytest.mark.parametrize("value", ["a", ["not", "a", "string"]])
+def test_an_index_that_cannot_be_built_is_named_with_its_option(
+    people: Replica, repository: Repository, capsys: Capture, value: object
+) -> None:
+    take_over_dictionary_keys(people)
+    index = new_index("A", "name")
+    index.create_index.name, index.create_index.nulls_ignored = "it's $A/name", True
+    people.ok(alter(index))
+    people.write(create("A", name="a"), create("A", name="b"))
+    # No write is accepted that does this. An older version with other rules for keys can leave such records.
+    engine = people.state.store.engine
+    batch = engine.new_batch()
+    record = keys.RECORD_HEADER.pack(1, entries.DOCUMENT) + body("A", name=value)
+    engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 5): record}})
+    engine.write(batch)
+    back_up(people, repository, "s1")
+
+    assert run(restore_arguments(repository)) == ExitCode.REFUSED
+    error = capsys.readouterr().err
+    assert ("`people`" in error, "#6:5" in error, "batch" in error) == (True, True, False)
+    assert not (people.directory.parent / "new").exists()
+
+    assert run([*restore_arguments(repository), *printed_options(error)]) == 0
+    assert "index `people/it's $A/name` (--without-index)" in capsys.readouterr().out
+    replica = Replica(people.directory.parent / "new" / "node-1")
+    assert (replica.bodies(6), replica.index("A.k")) == (people.bodies(6), people.index("A.k"))
+    assert [index.id for index in replica.ok(alter(new_index("A", "z", kind="NOTUNIQUE")))[0].database.indexes] == [
+        1,
+        3,
+    ]
+
+
+def test_a_dictionary_is_left_out_with_its_owners(people: Replica, repository: Repository, tmp_path: Path) -> None:
+    take_over_dictionary_keys(people)
+    back_up(people, repository, "s1")
+    replica = restored_replica(tmp_path / "new", repository, "s1", RestoreExclusions(indexes=["people/A.k"]))
+    assert entries.content(replica.state.store)[INDEXES] == []
+
+
+def three_databases(replica: Replica, repository: Repository) -> Manifest:
+    replica.ok(new_database("shop$1"), new_database("zoo"))
+    for name in ("people", "shop$1", "zoo"):
+        replica.write(create("V", name=name), database=name)
+    return back_up(replica, repository, "s1")
+
+
+@pytest.mark.parametrize("cluster", [DATABASE_PAGE, 4])
+def test_a_damaged_database_is_named_with_its_option(
+    people: Replica, repository: Repository, capsys: Capture, cluster: int
+) -> None:
+    table = repository.read_table(three_databases(people, repository))
+    # All databases share this pack.
+    [pack] = [Path(repository.location, storage.pack(pack.hex())) for pack in table.packs]
+    row = next(row for row in table.rows if (row.database, row.cluster) == (1, cluster))
+    data = bytearray(pack.read_bytes())
+    data[row.offset + row.stored_length - 2] ^= 1
+    pack.write_bytes(data)
+
+    assert run(restore_arguments(repository)) == ExitCode.DAMAGED
+    options = printed_options(capsys.readouterr().err)
+    assert options == ["--without-database", "shop$1"]
+    assert run([*restore_arguments(repository), *options]) == 0
+    assert "database `shop$1` (--without-database)" in capsys.readouterr().out
+    replica = Replica(people.directory.parent / "new" / "node-1")
+    assert sorted(replica.state.store.state.databases) == ["people", "zoo"]
+    assert replica.bodies(4, "zoo") == people.bodies(4, "zoo")
+
+
+def test_a_database_that_reads_back_differently_is_named(
+    people: Replica, repository: Repository, capsys: Capture
+) -> None:
+    # A record beyond the next position, as in a snapshot with a page of another history.
+    engine = people.state.store.engine
+    people.write(create("A"))
+    batch = engine.new_batch()
+    engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 9): keys.RECORD_HEADER.pack(1, 1) + body("A")}})
+    engine.write(batch)
+    three_databases(people, repository)
+    assert run(restore_arguments(repository)) == ExitCode.DAMAGED
+    options = printed_options(capsys.readouterr().err)
+    assert options == ["--without-database", "people"]
+    assert run([*restore_arguments(repository), *options]) == 0
+
+
+@pytest.mark.parametrize(
+    "exclusions",
+    [RestoreExclusions(databases=["x"]), RestoreExclusions(indexes=["x/A.k"]), RestoreExclusions(indexes=["people/x"])],
+)
+def test_an_unknown_exclusion_is_refused(
+    people: Replica, repository: Repository, tmp_path: Path, exclusions: RestoreExclusions
+) -> None:
+    back_up(people, repository, "s1")
+    with pytest.raises(InvalidRequest, match="x` to leave out"):
+        restored_replica(tmp_path / "new", repository, "s1", exclusions)
