@@ -80,14 +80,14 @@ from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress
     "excluded_databases",
     multiple=True,
     metavar="NAME",
-    help="Leave out a database that cannot be restored. Repeatable.",
+    help="Leave out this database. Repeatable.",
 )
 @click.option(
     "--without-index",
     "excluded_indexes",
     multiple=True,
-    metavar="DATABASE/INDEX",
-    help="Leave out an index that cannot be built. Repeatable.",
+    metavar="DB/INDEX",
+    help="Leave out this index of a database. Repeatable.",
 )
 @coordinator_option
 @pass_output

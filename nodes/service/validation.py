@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Any
 
+import msgspec
 from msgspec import UNSET
 
 from nodes.state.commands import check_known
@@ -33,6 +35,8 @@ from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.record_pb2 import Operation, RecordKind, WriteRequest
 
 _KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
+# The preserved sections that an export interprets. It copies the others.
+_SECTION_TYPES = {"schema": dict[str, msgspec.Raw], "indexes": dict[str, msgspec.Raw], "flatRecords": list[str]}
 _INDEXED_BY = frozenset(database_pb2.IndexField.By.values())
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 # Stands for a stored record. A record without fields has the fewest keys.
@@ -57,16 +61,30 @@ def check_alter(request: database_pb2.AlterSchemaRequest) -> None:
     """Check the form of schema changes. The state machine checks them against the current schema.
 
     Raises:
-        InvalidRequest: the request names no database, or has an enum value that this node does not know.
+        InvalidRequest: the request names no database, has an enum value that this node does not know, or has JSON that
+            an export could not read.
     """
     check_database(request.database)
     for change in request.changes:
+        if text := change.preserve.json:
+            section = change.preserve.section
+            _check_json(text, _SECTION_TYPES.get(section, msgspec.Raw), f"the preserved section `{section}`")
+        if text := change.create_index.metadata:
+            _check_json(text, msgspec.Raw, f"the metadata of index `{change.create_index.name}`")
         for field in change.create_index.fields:
             if field.by not in _INDEXED_BY:
                 # A newer node may know the value, and would then reach a different state.
                 raise InvalidRequest(
                     detail=f"index `{change.create_index.name}`: field `{field.name}` has an unknown by={field.by}"
                 )
+
+
+def _check_json(text: bytes, expected: Any, what: str) -> None:
+    try:
+        # The decoder does not check the encoding of strings that it skips.
+        msgspec.json.decode(text.decode(), type=expected)
+    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidRequest(detail=f"{what} is not the JSON that an export needs: {error}") from None
 
 
 def builds_in_steps(request: database_pb2.AlterSchemaRequest, view: StoreView) -> bool:

@@ -6,6 +6,7 @@ have fixed ids, so the ids of other record clusters, and all links to their reco
 
 from __future__ import annotations
 
+import math
 import re
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -334,7 +335,7 @@ def _class(
         "name": one.name,
         "default-cluster-id": ids.of(one.default_cluster_id) if one.HasField("default_cluster_id") else -1,
         "cluster-ids": [ids.of(cluster) for cluster in one.cluster_ids] or [-1],
-        "oversize": one.oversize if one.oversize > 1 else None,
+        "oversize": one.oversize if 1 < one.oversize < math.inf else None,
         "strictMode": one.strict_mode or None,
         "super-classes": list(one.super_classes) or None,
         "short-name": None if one.short_name in {"", *taken_short_names} else one.short_name,

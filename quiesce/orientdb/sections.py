@@ -72,7 +72,8 @@ class _Class(msgspec.Struct):
     name: str
     default_cluster_id: int = msgspec.field(name="default-cluster-id", default=-1)
     cluster_ids: list[int] = msgspec.field(name="cluster-ids", default_factory=list)
-    oversize: float = 0.0
+    # Version 0.2.0 wrote null for infinity.
+    oversize: float | None = None
     strict_mode: bool = msgspec.field(name="strictMode", default=False)
     # Engines up to 2.0 write one super-class, engines from 2.1 on a list.
     super_class: str | None = msgspec.field(name="super-class", default=None)
@@ -167,7 +168,7 @@ def _class_definition(one: _Class) -> ClassDefinition:
         properties=[_property_definition(prop) for prop in one.properties],
         cluster_selection=one.cluster_selection or "",
         short_name=one.short_name or "",
-        oversize=one.oversize,
+        oversize=one.oversize or 0.0,
         custom_fields=one.custom_fields or {},
     )
 

@@ -591,6 +591,27 @@ self._working.sessions._sessions = sessions._sessions
         changes={"common if 2 * count > len(said) else None": "common if 2 * count > len(said) else content_id"},
     ),
     Mutant(
+        "used-ids-are-guessed",
+        breaks="after a restore, an old link leads to a record of a new class",
+        kill="pytest tests/unit/nodes/offline/test_restored_state.py -k cluster_ids",
+        where="nodes.worker.walk:CheckpointWalk._add_definition",
+        changes={"not self.full_state": "True"},
+    ),
+    Mutant(
+        "dictionary-owners-are-guessed",
+        breaks="after a restore, a DICTIONARY index finds another record",
+        kill="pytest tests/unit/nodes/offline/test_restored_state.py -k keep_their_owners",
+        where="nodes.store.index_entries:irregular_owners",
+        changes={"(owners[key] or b'') < rid": "False"},
+    ),
+    Mutant(
+        "new-pages-below-their-level",
+        breaks="replicas of two versions compute different content ids",
+        kill="pytest tests/unit/nodes/offline/test_restored_state.py -k old_form",
+        where="nodes.worker.walk:CheckpointWalk.__init__",
+        changes={"source.level >= FULL_STATE_LEVEL": "True"},
+    ),
+    Mutant(
         "cold-pages-are-never-read",
         breaks="P5: a changed byte in a page without writes is never found",
         kill="pytest tests/unit/nodes/worker/test_snapshot.py",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
 from quiesce.repository import open_repository
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -76,6 +76,7 @@ def test_a_restored_cluster_holds_the_mark_and_a_damaged_snapshot_does_not_resto
 ) -> None:
     write_people(people, 3000)
     at_log_position = contents(people)
+    people.create_database(f"spare{nodes}")
     repository = cluster.directory / f"for-{nodes}"
     summary = backup(cluster, repository=repository.name)
     people.write(DATABASE, [create(person(999_999), class_name="Person")])
@@ -86,11 +87,15 @@ def test_a_restored_cluster_holds_the_mark_and_a_damaged_snapshot_does_not_resto
         coordinator = ("--coordinator", restored.coordinator_address)
         until(lambda: quiesce("snapshots", *coordinator).code == 0, 10, "a coordinator that answers")
         members = [word for node, address in restored.members.items() for word in ("--member", f"{node}={address}")]
-        answer = quiesce("restore", summary.id, *coordinator, *members)
+        if nodes == 1:
+            answer = quiesce("restore", summary.id, *coordinator, *members, "--without-index", f"{DATABASE}/nothing")
+            assert answer.failure is InvalidRequest, answer.error
+        answer = quiesce("restore", summary.id, *coordinator, *members, "--without-database", f"spare{nodes}")
         assert answer.code == 0, answer.error
         restored.wait_until_serving()
         with restored.client() as client:
             assert contents(client) == at_log_position
+            assert f"spare{nodes}" not in [database.name for database in client.list_databases()]
             written = client.write(DATABASE, [create(person(1_000_000), class_name="Person")])
             assert written.log_index > summary.log_position.index + 1_000_000_000
             assert client.cluster_id != summary.cluster_id

@@ -201,6 +201,17 @@ async def test_a_difference_from_the_snapshot_is_recorded_beside_it(
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
 
 
+@pytest.mark.parametrize("error", [errors.IndexNotRestored(index="A.k"), errors.DatabaseNotRestored(databases="a")])
+async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, error: errors.QuiesceError) -> None:
+    async def refuses(_: Steps) -> None:
+        raise error
+
+    steps = Steps(location, {DrillStep.RESTORE: refuses}, TimeLimits())
+    drill = await steps.run()
+    assert (drill.outcome, [record.verified for record in steps.records]) == (Outcome.FAILED, [False])
+    assert type(drill.error()) is type(error)
+
+
 def test_dangling_links_are_no_failure() -> None:
     found = CheckResult("c0ffee", {"people": 10}, links=3, dangling_links=1_000)
     assert compare_check("c0ffee", {"people": 10}, found) == ""

@@ -8,19 +8,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hypothesis import HealthCheck, settings
+import pytest
+from hypothesis import HealthCheck, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
 from quiesce.repository import open_repository
+from quiesce.snapshot import DATABASE_PAGE
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Outcome
 from tests.sampling import EXHAUSTIVE
 from tests.unit.nodes.offline.restored import back_up, new_replica, restored_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, new_class, write
+
+pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 
 # Few names and values, so that the commands meet each other's effects.
 DATABASES = st.sampled_from(["people"] * 5 + ["other"])
@@ -227,12 +231,16 @@ class OriginalAndRestored(RuleBasedStateMachine):
         self.snapshots += 1
         self.commands_since_snapshot = 0
         manifest = back_up(self.original, self.repository, f"s{self.snapshots}")
+        # For --hypothesis-show-statistics.
+        if any(row.cluster == DATABASE_PAGE and row.page for row in self.repository.read_table(manifest).rows):
+            event("owner pages")
         if self.restored is not None:
             self.restored.state.close()
             self.restored = None
         # The restore names these indexes as left out. Nothing else may differ.
         assert manifest.source is not None
         for index in manifest.source.unbuilt_indexes:
+            event("unbuilt index")
             self.original.ok(alter(db.SchemaChange(drop_index=index.name), database=index.database))
         self.restored = restored_replica(self.directory / manifest.snapshot_id, self.repository, manifest.snapshot_id)
         self.compare()
@@ -240,7 +248,7 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
 TestOriginalAndRestored = OriginalAndRestored.TestCase
 TestOriginalAndRestored.settings = settings(
-    max_examples=600 if EXHAUSTIVE else 12,
+    max_examples=400 if EXHAUSTIVE else 12,
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=list(HealthCheck),

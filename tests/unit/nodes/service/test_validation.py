@@ -9,6 +9,7 @@ from nodes.service.databases import DatabasesService
 from nodes.service.records import RecordsService, check_scan
 from nodes.service.validation import (
     builds_in_steps,
+    check_alter,
     check_get,
     check_index_keys,
     check_lookup,
@@ -258,3 +259,18 @@ async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, 
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
     await DatabasesService(leader, leader, leader).AlterSchema(request, Context())
     assert leader.proposed == {"alter_schema": request, "level": level}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"preserve": {"section": "other", "json": b'"\xff"'}},
+        {"preserve": {"section": "other", "json": b"[" * 100_000}},
+        {"preserve": {"section": "schema", "json": b"[]"}},
+        {"preserve": {"section": "flatRecords", "json": b"[1]"}},
+        {"create_index": {"name": "A.k", "metadata": b"{"}},
+    ],
+)
+def test_json_that_would_spoil_exports_is_refused(change: dict[str, object]) -> None:
+    with pytest.raises(InvalidRequest, match="not the JSON that an export needs"):
+        check_alter(db.AlterSchemaRequest(database="d", changes=[change]))

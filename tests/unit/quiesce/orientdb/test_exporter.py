@@ -495,3 +495,11 @@ def test_what_changes_nothing_here_is_said() -> None:
 def test_what_orientdb_would_ignore_is_refused(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_import_options(text)
+
+
+@pytest.mark.parametrize("oversize", [float("inf"), float("nan"), 3.4028234e38])
+async def test_any_oversize_can_be_imported_again(cluster: ClusterInMemory, tmp_path: Path, oversize: float) -> None:
+    small(cluster, 0)
+    cluster.databases["small"].definition.classes.add(name="A", cluster_ids=[4], oversize=oversize)
+    await export_database(cluster, "small", tmp_path / "small.json.gz")
+    await import_export(cluster, tmp_path / "small.json.gz", "again")

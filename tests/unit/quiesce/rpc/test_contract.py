@@ -21,7 +21,7 @@ from coordinator.schedule import policies, service
 from coordinator.transfer.service import _CHUNK_BYTES
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
-from quiesce.limits import BATCH_OPERATIONS, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
+from quiesce.limits import BATCH_OPERATIONS, REQUEST_BYTES, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
 from quiesce.rpc import error_of, open_channel, open_server
 from quiesce.rpc.access import ROLES
 from quiesce.v1.database_pb2 import GetDatabaseRequest
@@ -46,6 +46,7 @@ LIMITS = {
     "ClientImpact.timeline": pacing.TIMELINE_POINTS,
     "NextRun.policy": 64,
     "CommandResponse.created": BATCH_OPERATIONS,
+    "Database.allocation": 0,  # Only snapshots have it.
     "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
     "Database.clusters": 0,
     "Database.indexes": 0,
@@ -72,6 +73,8 @@ LIMITS = {
     "Policy.warnings": 8,
     "PolicySpec.copy_to": 8,
     "Record.body": 0,  # Answers to writes have no bodies.
+    "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
+    "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
     "SnapshotProgress.manifest_draft": 0,  # The coordinator removes it from the progress of a job.
