@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import structlog
 
+from coordinator.backup.histories import Histories, HistoryDecisions
 from coordinator.repositories import BackgroundThreads
 from coordinator.retention.keeper import SnapshotOwner
 from coordinator.schedule.policies import BackupPolicy, CopyState, RunKind
@@ -71,6 +72,7 @@ class Copier:
     Args:
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
+        histories: says whether the cluster may add snapshots to a repository.
         clock: returns Unix milliseconds.
         locate: returns the address of a repository that a policy names.
         rate_limit: the maximum bytes per second of all copies together; 0: no limit.
@@ -81,12 +83,14 @@ class Copier:
         *,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
+        histories: Histories,
         clock: Callable[[], int],
         locate: Callable[[str], str],
         rate_limit: int = 0,
     ) -> None:
         self._policies = policies
         self._cluster_id = cluster_id
+        self._histories = histories
         self._clock = clock
         self._locate = locate
         self._limit = Throttle(rate_limit)
@@ -164,11 +168,16 @@ class Copier:
 
         Raises:
             DamagedObject, SnapshotExists: a snapshot cannot be copied. All others are.
+            HistoryConflict: the target has snapshots of this name from another history.
             QuiesceError: a repository cannot be used.
         """
         state = policy.copy_state(repository)
-        owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules)
         source, target = self._locate(policy.spec.places[0]), self._locate(repository)
+        with contextlib.suppress(RepositoryMissing):
+            await self._histories.check(target, self._threads)
+        # Snapshots that were handed over are not copied: their log indexes are those of another log.
+        decisions = HistoryDecisions(abandoned_snapshots=(await self._histories.decisions()).abandoned_snapshots)
+        owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
         stopped, errors, known, count = threading.Event(), dict[str, QuiesceError](), dict[str, int](), 0
 
         def progress(_done: int, _total: int) -> None:

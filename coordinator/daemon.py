@@ -22,6 +22,7 @@ from coordinator.copies import Copier
 from coordinator.drills.drill import TimeLimits
 from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import Scratch, TemporaryCluster
+from coordinator.following import follow_cluster
 from coordinator.leadership import Leadership, run_while_leading
 from coordinator.metrics import CoordinatorMetrics, RepositorySpaces, Seen
 from coordinator.missing import MissingSnapshots
@@ -36,7 +37,6 @@ from coordinator.webhook import Webhook
 from quiesce.client import Admin, AsyncClient, Users
 from quiesce.daemon.metrics import metrics_served, request_metrics
 from quiesce.daemon.process import exit_soon, notify, ready
-from quiesce.errors import QuiesceError
 from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.rpc import Server, open_server
 from quiesce.rpc.access import Caller
@@ -61,7 +61,6 @@ STOP_CALLS_S = 0.5
 STOP_TRANSFERS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
 TRANSFER_IDLE_S = 660.0
-MEMBERS_EVERY_S = 5.0
 READY_LOOK_S = 0.1
 DIVERGED_LOOK_S = 10.0
 # A service name that exists for health checks only.
@@ -121,6 +120,12 @@ async def serve(config: CoordinatorConfig) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    while not stop.is_set():
+        await _serve_cluster(config, stop)
+
+
+async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None:
+    """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
     threads = BackgroundThreads()
 
     def place(repository: str) -> str:
@@ -167,6 +172,7 @@ async def serve(config: CoordinatorConfig) -> None:
         keeper = Keeper(
             policies=policies,
             cluster_id=lambda: client.cluster_id,
+            decisions=jobs.histories.decisions,
             threads=threads,
             clock=clock_ms,
             cluster_clock=lambda: majority_clock_ms(client.admin),
@@ -177,6 +183,7 @@ async def serve(config: CoordinatorConfig) -> None:
         copier = Copier(
             policies=policies,
             cluster_id=lambda: client.cluster_id,
+            histories=jobs.histories,
             clock=clock_ms,
             locate=place,
             rate_limit=config.copy_rate_limit,
@@ -194,6 +201,7 @@ async def serve(config: CoordinatorConfig) -> None:
             repositories=repositories,
             keeper=keeper,
             missing=missing,
+            histories=jobs.histories,
             locate=place,
             clock=clock_ms,
             connect=_new_nodes,
@@ -233,15 +241,18 @@ async def serve(config: CoordinatorConfig) -> None:
         held = asyncio.create_task(leadership.run())
         works = asyncio.create_task(run_while_leading(leadership, works_of_leader, jobs.leave))
         health = asyncio.create_task(_show_ready(jobs, server))
-        members = asyncio.create_task(_keep_up(client))
+        members = asyncio.create_task(follow_cluster(client, config.cluster, lambda: snapshots.restores > 0))
         divergence = asyncio.create_task(_show_divergence(metrics, server))
         drills_ready = asyncio.create_task(drills.make_ready())
+        is_replaced = False
         try:
             with endpoint, ready():
-                await _until(stop, held, works, drills_ready)
+                await _until(stop, members, held, works, drills_ready)
+            is_replaced = not stop.is_set()
         finally:
             log.info("stopping")
-            notify("STOPPING=1")
+            if not is_replaced:
+                notify("STOPPING=1")
             await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_JOBS_S))
             await leadership.give_back()
             for task in (works, held, health, members, divergence, drills_ready):
@@ -251,28 +262,24 @@ async def serve(config: CoordinatorConfig) -> None:
             if audit is not None:
                 audit.cancel()
                 await asyncio.wait([audit])
-            exit_soon()
+            if not is_replaced or stop.is_set():
+                exit_soon()
 
 
-async def _until(stop: asyncio.Event, *works: asyncio.Task[None]) -> None:
-    """Wait for `stop`. If a task fails, raise its error: the daemon must end instead of running without that task."""
+async def _until(stop: asyncio.Event, members: asyncio.Task[None], *works: asyncio.Task[None]) -> None:
+    """Wait for `stop`, or for the end of `members`.
+
+    If a task fails, raise its error: the daemon must end instead of running without that task.
+    """
     stopping = asyncio.create_task(stop.wait())
-    left = {stopping, *works}
+    left = {stopping, members, *works}
     try:
-        while not stopping.done():
+        while not (stopping.done() or members.done()):
             done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
     finally:
         stopping.cancel()
-
-
-async def _keep_up(client: AsyncClient) -> None:
-    """Refresh the list of members regularly, because all known members may be replaced between two backups."""
-    while True:
-        with contextlib.suppress(QuiesceError):
-            await client.admin.members()
-        await asyncio.sleep(MEMBERS_EVERY_S)
 
 
 async def _show_divergence(metrics: CoordinatorMetrics, server: Server) -> None:

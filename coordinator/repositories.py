@@ -93,6 +93,8 @@ class SnapshotOrigin(NamedTuple):
     manual_run: bool = False
     # Calendar time in Unix milliseconds; 0: unknown. The draft has log time, which stays ahead after wrong clocks.
     taken_ms: int = 0
+    # The fields of the manifest that say to which history it belongs.
+    history: Mapping[str, object] = {}
 
 
 class Repositories:
@@ -149,7 +151,7 @@ class Repositories:
         policies = await self._known_policies()
 
         def publish() -> None:
-            manifest = drafted(draft)
+            manifest = msgspec.structs.replace(drafted(draft), **origin.history)
             if manifest.log_position.epoch != epoch:
                 raise LeaseLost(epoch=manifest.log_position.epoch)
             position = manifest.log_position

@@ -36,19 +36,22 @@ async def check_awaiting(nodes: Admin, members: Sequence[Member]) -> None:
 
     Raises:
         NotAwaitingRestore: a node holds data.
-        InvalidRequest: a node has a different id than the request says.
+        InvalidRequest: a node has a different id than the request says, or the nodes name different clusters.
         Unavailable: a node does not answer.
     """
 
-    async def check(member: Member) -> None:
+    async def check(member: Member) -> str:
         status = await nodes.status(member.address, timeout_s=STATUS_S)
         if status.serving != SERVING_STATE_AWAITING_RESTORE:
             raise NotAwaitingRestore(node_id=status.node_id, address=member.address)
         if status.node_id != member.node_id:
             detail = f"the node at {member.address} has the id {status.node_id}, not {member.node_id}"
             raise InvalidRequest(detail=detail)
+        return status.cluster_name
 
-    await asyncio.gather(*(check(member) for member in members))
+    names = await asyncio.gather(*(check(member) for member in members))
+    if len(set(names)) > 1:
+        raise InvalidRequest(detail=f"all nodes need the same cluster_id in their configuration, not {names}")
 
 
 async def restore(nodes: Admin, request: RestoreNodeRequest, *, idle_s: float) -> AsyncIterator[RestoreProgress]:

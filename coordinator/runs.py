@@ -57,6 +57,11 @@ class RunHistory(DocumentStore[Value]):
         # There are at most about a thousand documents, so a scan takes one call, as a lookup would.
         return next((entry.value for entry in await self.load() if entry.value.id == run_id), None)
 
+    def complete_since_ms(self, entries: Sequence[StoredDocument[Value]]) -> int:
+        """Return the start time after which `prune` has removed no run. `entries` must be sorted newest first."""
+        ended = [entry.value for entry in entries if not entry.value.running]
+        return ended[self._kept - 1].started_ms if len(ended) >= self._kept else 0
+
     async def prune(self, entries: Sequence[StoredDocument[Value]]) -> None:
         """Remove the oldest ended runs beyond the number that is kept. `entries` must be sorted newest first."""
         for entry in [entry for entry in entries if not entry.value.running][self._kept :]:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 import grpc.aio
 
+from coordinator.backup.histories import Histories
 from coordinator.missing import MissingSnapshots
 from coordinator.repositories import Repositories, named
 from coordinator.restore import check_awaiting, check_members, restore
@@ -30,6 +30,8 @@ from quiesce.repository import Repository, VerifyStep, notes
 from quiesce.repository.removal import keep_enough, pin, pin_reasons, remove_snapshot, unpin
 from quiesce.rpc import page
 from quiesce.rpc.access import require_right
+from quiesce.snapshot import Manifest
+from quiesce.snapshot.history import new_cluster_id
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_PURGE
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
@@ -47,6 +49,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         repositories: the repositories.
         keeper: the retention of snapshots.
         missing: the snapshots that have disappeared.
+        histories: the decisions about snapshots of other histories.
         locate: returns the path of the repository that a request names.
         clock: returns Unix milliseconds.
         connect: opens a client to new nodes, for a restore.
@@ -59,6 +62,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         repositories: Repositories,
         keeper: Keeper,
         missing: MissingSnapshots,
+        histories: Histories,
         locate: Callable[[str], str],
         clock: Callable[[], int],
         connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[Admin]],
@@ -67,6 +71,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self._repositories = repositories
         self._keeper = keeper
         self._missing = missing
+        self._histories = histories
+        # The number of restores that run.
+        self.restores = 0
         self._threads = keeper.threads
         self._locate = locate
         self._clock = clock
@@ -130,7 +137,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         wanted = node_pb2.RestoreNodeRequest(
             repository=location,
             snapshot_id=manifest.snapshot_id,
-            cluster_id=uuid.uuid4().hex,
+            cluster_id=new_cluster_id(),
             members=request.members,
             # Even an empty message would be an unknown field for a node of version 0.2.0.
             exclusions=request.exclusions if request.exclusions.ByteSize() else None,
@@ -140,9 +147,33 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         )
         async with reading, self._connect([client_address(member.address) for member in request.members]) as nodes:
             await check_awaiting(nodes, request.members)
-            async with contextlib.aclosing(restore(nodes, wanted, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
-                async for progress in progresses:
-                    yield progress
+            self.restores += 1
+            try:
+                async with contextlib.aclosing(restore(nodes, wanted, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
+                    async for progress in progresses:
+                        yield progress
+            finally:
+                self.restores -= 1
+
+    async def ConfirmNewHistory(
+        self, request: snapshot_pb2.ConfirmNewHistoryRequest, context: Context
+    ) -> snapshot_pb2.OtherSnapshots:
+        """Let the cluster back up although the repository has snapshots of its name from another history."""
+        location = self._locate(request.repository)
+        return _other_snapshots(await self._histories.confirm_new(location, self._threads, dry_run=request.dry_run))
+
+    async def HandOver(
+        self, request: snapshot_pb2.HandOverSnapshotsRequest, context: Context
+    ) -> snapshot_pb2.OtherSnapshots:
+        """Let the policies of this cluster apply their rules to the snapshots of another one."""
+        location = self._locate(request.repository)
+        manifests, is_own_history = await self._histories.find_other(location, self._threads, request.cluster_id)
+        if not is_own_history:
+            # This cluster never had their data, so the data can be lost completely.
+            require_right(RIGHT_PURGE)
+        if not request.dry_run:
+            await self._histories.take_over(manifests)
+        return _other_snapshots(manifests)
 
     async def Explain(
         self, request: snapshot_pb2.ExplainSnapshotRequest, context: Context
@@ -157,7 +188,12 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             except UnknownPolicy:
                 other = f"its policy {manifest.policy} no longer exists: only `quiesce snapshots delete` deletes it"
             else:
-                other = f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}"
+                other = (
+                    f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
+                    "see `quiesce snapshots hand-over`"
+                )
+                if manifest.snapshot_id in (await self._histories.decisions()).abandoned_snapshots:
+                    other = "its cluster was set back after it: only `quiesce snapshots delete` deletes it"
         else:
             other = "no policy created it: only `quiesce snapshots delete` deletes it"
         if decision is None:
@@ -220,6 +256,15 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         location = self._locate(request.repository)
         count = await self._threads.use(location, lambda there: unpin(there, named(request.snapshot_id)))
         return snapshot_pb2.UnpinSnapshotResponse(pins=count)
+
+
+def _other_snapshots(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:
+    return snapshot_pb2.OtherSnapshots(
+        count=len(manifests),
+        cluster_ids=sorted({manifest.cluster_id for manifest in manifests}),
+        newest_snapshot_id=manifests[-1].snapshot_id if manifests else "",
+        policies=sorted({manifest.policy for manifest in manifests} - {""}),
+    )
 
 
 class _NobodyWaits(Exception):

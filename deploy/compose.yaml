@@ -30,7 +30,7 @@ x-node-environment: &node-environment
   QUIESCE_COORDINATOR: *coordinator-addresses
   QUIESCE_NODE_DATA: /var/lib/quiesce/node
   QUIESCE_NODE_LISTEN: 0.0.0.0:7101
-  # Used only while the data directory is empty. It must be the same on every node, and different for each cluster.
+  # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
   QUIESCE_NODE_CLUSTER_ID: ${QUIESCE_CLUSTER_ID:-quiesce-compose}
   QUIESCE_NODE_MEMBERS: 1=node-1:7101,2=node-2:7101,3=node-3:7101
   QUIESCE_NODE_LOG_FORMAT: json

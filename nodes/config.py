@@ -51,7 +51,8 @@ class NodeConfig:
     metrics: str
     # Empty: the values come from the data directory or from a restore.
     members: Mapping[int, str]
-    cluster_id: str
+    # The key is `cluster_id`, from the time when the name was the id.
+    cluster_name: str
     # Addresses of members of the cluster that a new node joins; empty: it does not join a cluster.
     join: tuple[str, ...]
     # Whether a new node asks for a vote.
@@ -131,7 +132,7 @@ KEYS = (
     Key("advertise", _node_address, "", "Address for clients and nodes (default: --listen).", "HOST:PORT"),
     Key("metrics", _address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
     Key("members", _members, "", "All nodes of a new cluster, with this one.", "ID=HOST:PORT,…"),
-    Key("cluster_id", _cluster_id, "", "Id of a new cluster, the same on all its nodes.", "ID"),
+    Key("cluster_id", _cluster_id, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
     Key("join", _join, "", "Join a cluster, after `quiesce nodes add`.", "HOST:PORT,…"),
     Key("promote", boolean, False, "After joining, become a voter as soon as possible.", FLAG),
     Key("backup_priority", whole(-1000, 1000), 0, "Backups prefer the node with the highest priority.", rare=True),
@@ -188,4 +189,5 @@ def node_config(values: Mapping[str, object]) -> NodeConfig:
     if parsed["election_ticks"] < 10 * parsed["heartbeat_ticks"]:
         raise InvalidConfiguration(detail="election_ticks: it must be at least ten times heartbeat_ticks")
     parsed["certificates"] = protection(parsed)
+    parsed["cluster_name"] = parsed.pop("cluster_id")
     return NodeConfig(**parsed)

@@ -129,8 +129,8 @@ async def _run(
         identity = confirm_identity(config, data, identity)
     if read_meeting(data.path) is not None:
         with ready():
-            have_met = await meet_initial_members(config, identity, data, server, peer_server, stop)
-        if not have_met:
+            identity = await meet_initial_members(config, identity, data, server, peer_server, stop)
+        if identity is None:
             return
         server = _listening(config)
     await RunningNode(config, identity, data, server, peer_server).run(stop)
@@ -173,6 +173,7 @@ class RunningNode:
         self._consensus = Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
+            cluster_name=identity.lineage.name,
             members=self._keeper.initial_members | {identity.node_id: self._keeper.own_address(config.advertise)},
             directory=data.raft,
             state=self._state,
@@ -248,7 +249,7 @@ class RunningNode:
             version=__version__,
             members=ClusterMembers(
                 node_id=identity.node_id,
-                cluster_id=identity.cluster_id,
+                lineage=identity.lineage,
                 backup_priority=config.backup_priority,
                 nobackup=config.nobackup,
                 consensus=self._consensus,
@@ -315,6 +316,7 @@ class RunningNode:
             "listening",
             address=self._server.address,
             internal=self._peer_server.address,
+            cluster_name=self._identity.lineage.name,
             cluster_id=self._identity.cluster_id,
         )
         try:

@@ -9,16 +9,27 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.durable_files import sync_directory, write_durably
-from quiesce.errors import DamagedStore, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration, disk_failed
+from quiesce.errors import (
+    DamagedStore,
+    DirectoryInUse,
+    DirectoryNotEmpty,
+    FileUnusable,
+    InvalidConfiguration,
+    disk_failed,
+)
 from quiesce.snapshot import MalformedObject
-from quiesce.snapshot.containers import seal, unseal
+from quiesce.snapshot.containers import seal, unseal, unseal_as
+from quiesce.snapshot.history import Lineage
+from quiesce.snapshot.manifest import Ancestor
 from quiesce.v1 import node_pb2
 
 IDENTITY_FILE = "identity.json"
@@ -217,6 +228,9 @@ class Identity:
     `members` has the addresses by node id, including this node, from the time when the node was created. They are used
     until the replicated membership is known. `configured` has the members that the configuration named when it was last
     applied; empty if it never named any. `removed` is permanent.
+
+    `cluster_id` is empty until the initial members have agreed on it. `cluster_name` is empty if version 0.2.0 or
+    earlier wrote the identity; `lineage` has the name in both cases.
     """
 
     node_id: int
@@ -224,6 +238,20 @@ class Identity:
     members: Mapping[int, str]
     configured: Mapping[int, str] = field(default_factory=dict)
     removed: bool = False
+    cluster_name: str = ""
+    ancestors: tuple[Ancestor, ...] = ()
+
+    @classmethod
+    def of(
+        cls, node_id: int, lineage: Lineage, members: Mapping[int, str], configured: Mapping[int, str] | None = None
+    ) -> Identity:
+        """Return the identity of a new node of a cluster."""
+        return cls(node_id, lineage.cluster_id, members, configured or {}, False, lineage.name, lineage.ancestors)
+
+    @property
+    def lineage(self) -> Lineage:
+        """The id, the name and the ancestors of the node's cluster."""
+        return Lineage(self.cluster_id, self.cluster_name or self.cluster_id, self.ancestors)
 
 
 def read_identity(directory: Path) -> Identity | None:
@@ -243,10 +271,24 @@ def read_identity(directory: Path) -> Identity | None:
         raise DamagedStore(path=path, detail=str(error)) from error
     try:
         identity = _parsed(path, found)
-    except (KeyError, TypeError, AttributeError, InvalidConfiguration) as error:
+    except (KeyError, TypeError, AttributeError, InvalidConfiguration, msgspec.ValidationError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
-    if identity.node_id not in identity.members or not identity.cluster_id:
+    awaits_id = identity.cluster_name and (directory / MEETING_FILE).exists()
+    if identity.node_id not in identity.members or not (identity.cluster_id or awaits_id):
         raise DamagedStore(path=path, detail="the cluster id is missing, or this node is missing in the members")
+    return identity
+
+
+def identity_of(directory: Path) -> Identity:
+    """Return the identity in a data directory.
+
+    Raises:
+        FileUnusable: the directory holds no node.
+        DamagedStore: the identity is malformed.
+    """
+    identity = read_identity(directory)
+    if identity is None:
+        raise FileUnusable(file=directory, detail="it is not the data directory of a node")
     return identity
 
 
@@ -257,9 +299,9 @@ def _parsed(path: Path, found: Mapping[str, Any]) -> Identity:
     node_id, cluster_id = parse_node_id("node_id", found["node_id"]), str(found["cluster_id"])
     if found["format"] == _FORMAT_OF_FIXED_MEMBERS:
         return Identity(node_id, cluster_id, members, members)
-    return Identity(
-        node_id, cluster_id, members, parse_members("configured", found["configured"]), found["removed"] is True
-    )
+    configured, removed = parse_members("configured", found["configured"]), found["removed"] is True
+    ancestors = msgspec.convert(found.get("ancestors", ()), tuple[Ancestor, ...])
+    return Identity(node_id, cluster_id, members, configured, removed, str(found.get("cluster_name", "")), ancestors)
 
 
 def write_identity(directory: Path, identity: Identity) -> None:
@@ -272,6 +314,8 @@ def write_identity(directory: Path, identity: Identity) -> None:
         "format": _FORMAT,
         "node_id": identity.node_id,
         "cluster_id": identity.cluster_id,
+        "cluster_name": identity.cluster_name,
+        "ancestors": identity.ancestors,
         "members": {str(node): address for node, address in sorted(identity.members.items())},
         "configured": {str(node): address for node, address in sorted(identity.configured.items())},
         "removed": identity.removed,
@@ -290,23 +334,30 @@ def _unsealed(data: bytes) -> Any:
         raise
 
 
-def read_meeting(directory: Path) -> set[int] | None:
-    """Return the initial members that a node has answered, or None if it takes part in the cluster.
+class MeetingRecord(msgspec.Struct, frozen=True):
+    """The initial members that a node has answered, and the cluster ids that it has named to them."""
+
+    answered: frozenset[int]
+    cluster_ids: tuple[str, ...] = ()
+
+
+def read_meeting(directory: Path) -> MeetingRecord | None:
+    """Return what a node has answered to the other initial members, or None if it takes part in the cluster.
 
     Raises:
         DamagedStore, DiskFailed: the record cannot be read.
     """
     path = directory / MEETING_FILE
     try:
-        return {int(node) for node in unseal(path.read_bytes())["answered"]}
+        return unseal_as(MeetingRecord, path.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
         raise disk_failed("read", path, error) from error
-    except (MalformedObject, ValueError, KeyError, TypeError) as error:
+    except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
 
 
-def write_meeting(directory: Path, answered: Collection[int]) -> None:
-    """Record the initial members that a node has answered. Raises DiskFailed."""
-    write_durably(directory / MEETING_FILE, seal({"answered": sorted(answered)}))
+def write_meeting(directory: Path, record: MeetingRecord) -> None:
+    """Record what a node has answered to the other initial members. Raises DiskFailed."""
+    write_durably(directory / MEETING_FILE, seal(record))

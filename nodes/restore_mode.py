@@ -16,7 +16,8 @@ from typing import Any
 import structlog
 
 from nodes.config import NodeConfig
-from nodes.data_directory import DataDirectory, Identity
+from nodes.data_directory import DataDirectory, Identity, identity_of
+from nodes.membership.addresses import initial_members
 from nodes.service.requests import Context, start_refusing
 from nodes.service.serving import Serving
 from quiesce import __version__
@@ -45,7 +46,8 @@ async def await_restore(
         address=client_address(config.advertise),
         data=data.path,
         version=__version__,
-        load=_loader(data),
+        load=_loader(config, data),
+        cluster_name=config.cluster_name,
         started_ms=clock_ms(),
     )
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
@@ -58,26 +60,33 @@ async def await_restore(
     await server.stop(_GRACE_S)
     if not service.restored.done():
         return None
-    identity = service.restored.result()
+    # The stored identity also has what comes from the snapshot: the ancestors, and perhaps the name.
+    identity = identity_of(data.path)
     _log.info("restored", cluster_id=identity.cluster_id, members=format_members(identity.members))
     return identity
 
 
-def _loader(
-    data: DataDirectory,
-) -> Callable[[Identity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]:
+def _loader(config: NodeConfig, data: DataDirectory) -> Load:
     from nodes.offline.restore import restore_into
 
-    return lambda identity, request, progress: restore_into(
-        data.path,
-        request.repository,
-        request.snapshot_id,
-        identity.node_id,
-        identity.cluster_id,
-        identity.members,
-        progress,
-        exclusions=request.exclusions,
-    )
+    def load(
+        identity: Identity, request: node_pb2.RestoreNodeRequest, progress: Callable[[node_pb2.RestoreProgress], None]
+    ) -> object:
+        # With other members in its configuration, the node could not start after the restore.
+        initial_members(identity, config.members)
+        return restore_into(
+            data.path,
+            request.repository,
+            request.snapshot_id,
+            identity.node_id,
+            identity.cluster_id,
+            identity.members,
+            progress,
+            exclusions=request.exclusions,
+            cluster_name=config.cluster_name,
+        )
+
+    return load
 
 
 class RestoringService(node_pb2_grpc.NodeServicer):
@@ -86,9 +95,20 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     Args:
         load: loads a snapshot; runs in a thread.
         started_ms: Unix milliseconds, for the history.
+        cluster_name: the configured name of the new cluster; empty: it keeps the name in the snapshot.
     """
 
-    def __init__(self, *, node_id: int, address: str, data: Path, version: str, load: Load, started_ms: int) -> None:
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        address: str,
+        data: Path,
+        version: str,
+        load: Load,
+        started_ms: int,
+        cluster_name: str = "",
+    ) -> None:
         self.restored: asyncio.Future[Identity] = asyncio.get_running_loop().create_future()
         self._node_id = node_id
         self._address = address
@@ -96,6 +116,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self._version = version
         self._load = load
         self._started_ms = started_ms
+        self._cluster_name = cluster_name
         self._loading = False
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
@@ -104,6 +125,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")  # type: ignore[arg-type]
         return node_pb2.NodeStatus(
             node_id=self._node_id,
+            cluster_name=self._cluster_name,
             address=self._address,
             role=node_pb2.NODE_ROLE_FOLLOWER,
             serving=node_pb2.SERVING_STATE_AWAITING_RESTORE,

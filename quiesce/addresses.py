@@ -88,10 +88,10 @@ _CLUSTER_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
 def parse_cluster_id(key: str, text: str) -> str:
-    """Check the id of a cluster and return it.
+    """Check the name of a cluster and return it.
 
     Raises:
-        InvalidConfiguration: the id is malformed. The error names `key`.
+        InvalidConfiguration: the name is malformed. The error names `key`.
     """
     if not _CLUSTER_ID.fullmatch(text):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is invalid; use 1 to 64 letters, digits, `_` or `-`")

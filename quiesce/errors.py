@@ -277,7 +277,7 @@ class OutcomeForgotten(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
     """This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was restored
-    from a snapshot.
+    from a snapshot or installed again.
     """
 
 
@@ -859,8 +859,13 @@ class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
 
 
 class SeveralClusters(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} holds snapshots of several clusters: {clusters}. Select a cluster with --cluster-id, or
-    name the snapshot.
+    """Repository {repository} holds snapshots of several histories. Choose {clusters}."""
+
+
+class HistoryConflict(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Cluster {cluster_name} does not store snapshots in {repository}, because snapshot {snapshot_id} there {detail}.
+    To get that data back, restore it: `quiesce restore {snapshot_id} {option} --data restored`. To continue with the
+    present data, confirm a new beginning: `quiesce snapshots new-history {option}`.
     """
 
 

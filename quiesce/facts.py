@@ -57,6 +57,7 @@ def summary_facts(summary: SnapshotSummary) -> dict[str, Any]:
     found = fields(
         summary, "id", "content_id", "cluster_id", "node_id", "started_ms", "ended_ms", "pages", "pages_uploaded",
         "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
+        "cluster_name",
     )  # fmt: skip
     return {**found, "log_position": fields(summary.log_position, "term", "index", "time_ms")}
 

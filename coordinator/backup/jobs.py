@@ -14,6 +14,7 @@ import structlog
 
 from coordinator.backup.cluster import survey
 from coordinator.backup.effects import BackupEffect
+from coordinator.backup.histories import Histories
 from coordinator.backup.machine import begin, resume
 from coordinator.backup.model import (
     MAX_LEASE_MS,
@@ -94,6 +95,7 @@ class Jobs:
         self._client = client
         self._nodes = client.admin
         self._history = RunHistory(client, JOBS, kept=KEPT)
+        self.histories = Histories(client, self._history)
         self._repositories = repositories
         self._leadership = leadership
         self._timeouts = timeouts
@@ -222,6 +224,7 @@ class Jobs:
             first,
             document,
             history=self._history,
+            histories=self.histories,
             nodes=self._nodes,
             repositories=self._repositories,
             clock=self._clock,

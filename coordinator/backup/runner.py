@@ -14,6 +14,7 @@ import structlog
 from coordinator.backup import cluster, effects
 from coordinator.backup.cluster import ReplicaVerification
 from coordinator.backup.effects import Answer, BackupEffect, Cancel, EffectFailed, JobInput, JournalLost, TimePassed
+from coordinator.backup.histories import Histories
 from coordinator.backup.machine import step, wake_at
 from coordinator.backup.model import (
     BackupJob,
@@ -62,6 +63,7 @@ class BackupRunner:
     Args:
         job: a new job, or one that another coordinator has left. `first` has its first effects.
         document: the job's document in `history`.
+        histories: says whether the cluster may add a snapshot to a repository.
         nodes: the cluster.
         repositories: the repositories.
         clock: returns the time.
@@ -75,6 +77,7 @@ class BackupRunner:
         document: StoredDocument[BackupJob],
         *,
         history: RunHistory[BackupJob],
+        histories: Histories,
         nodes: Admin,
         repositories: Repositories,
         clock: Callable[[], Moment],
@@ -94,6 +97,7 @@ class BackupRunner:
         self._first = first
         # From the latest survey. A survey precedes each request for a lease.
         self._allows_soft_drain = False
+        self._histories = histories
         self._nodes = nodes
         self._repositories = repositories
         self._clock = clock
@@ -256,6 +260,7 @@ class BackupRunner:
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
+                await self._histories.check(repository)
                 refused = await cluster.nodes_without_access(self._nodes, repository, node_id)
                 return effects.RepositoryReady(ticket, tuple((node, Failure.of(error)) for node, error in refused))
             case effects.SurveyCluster(pause_ms=pause_ms):
@@ -312,7 +317,8 @@ class BackupRunner:
                 await self.recorder.written()
                 impact, replica_content_ids = await self._impact(effect), dict(effect.replica_content_ids)
                 request, position = self.job.request, self.job.log_position
-                origin = SnapshotOrigin(request.policy, request.manual_run, position.time_ms if position else 0)
+                taken_ms, history = position.time_ms if position else 0, await self._histories.manifest_fields()
+                origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, history)
                 await self._repositories.publish(repository, draft, epoch, impact, replica_content_ids, origin)
                 return effects.Published(ticket)
             case effects.ReleaseLease():

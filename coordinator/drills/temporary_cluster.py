@@ -12,7 +12,6 @@ import json
 import os
 import shutil
 import tempfile
-import uuid
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +30,7 @@ from quiesce.errors import (
     disk_failed,
 )
 from quiesce.snapshot import Manifest
+from quiesce.snapshot.history import new_cluster_id
 from quiesce.system import SYSTEM
 from quiesce.text import size_text
 from quiesce.v1.node_pb2 import Member, RestoreNodeRequest, RestoreProgress
@@ -203,7 +203,7 @@ class TemporaryCluster:
         wanted = RestoreNodeRequest(
             repository=repository,
             snapshot_id=snapshot_id,
-            cluster_id=uuid.uuid4().hex,
+            cluster_id=new_cluster_id(),
             members=[Member(node_id=_NODE_ID, address=self._address)],
         )
 

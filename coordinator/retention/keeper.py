@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import structlog
 
+from coordinator.backup.histories import HistoryDecisions
 from coordinator.repositories import BackgroundThreads
 from coordinator.retention.planning import Decision, Kept, plan
 from coordinator.schedule.policies import BackupPolicy, Rules, RunKind
@@ -37,16 +38,20 @@ _COMING = ""
 class SnapshotOwner:
     """The owner of snapshots: a policy of a cluster.
 
-    Its rules do not apply to other snapshots in the same repository.
+    Its rules do not apply to other snapshots in the same repository, unless an operator has handed them over.
     """
 
     cluster_id: str
     policy: str
     rules: Rules
+    decisions: HistoryDecisions = field(default_factory=HistoryDecisions)
 
     def owns(self, manifest: Manifest) -> bool:
-        """Return whether a run of this policy made the snapshot."""
-        return (manifest.cluster_id, manifest.policy) == (self.cluster_id, self.policy)
+        """Return whether a run of this policy made the snapshot, in this cluster or in one that has handed it over."""
+        if manifest.policy != self.policy or manifest.snapshot_id in self.decisions.abandoned_snapshots:
+            return False
+        handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
+        return manifest.cluster_id == self.cluster_id or handed_over
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +102,7 @@ def _decide(
             databases=None if m.complete else frozenset(one.name for one in m.databases),
             log_index=m.log_position.index if m.cluster_id == owner.cluster_id else 0,
             manual=m.manual_run,
-            pending_copies=sites.pending_copies(m),
+            pending_copies=sites.pending_copies(m) if m.cluster_id == owner.cluster_id else (),
         )
         for m in mine
     ]
@@ -111,7 +116,7 @@ def carry_out(repository: Repository, owner: SnapshotOwner, sites: OtherSites, s
         StillPromised: the rules keep the snapshot now.
         LastSnapshot, SnapshotPinned: too few snapshots would be left, or the snapshot is in use.
     """
-    enough = keep_enough(repository, owner.rules.minimum)
+    enough = keep_enough(repository, owner.rules.minimum, owner.owns)
 
     def check(standing: Standing) -> None:
         if standing.removed is None or not owner.owns(standing.removed):
@@ -146,6 +151,7 @@ class Keeper:
     Args:
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
+        decisions: returns what operators have decided about snapshots of other histories.
         threads: runs calls to repositories.
         clock: returns Unix milliseconds.
         cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
@@ -159,6 +165,7 @@ class Keeper:
         *,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
+        decisions: Callable[[], Awaitable[HistoryDecisions]],
         threads: BackgroundThreads,
         clock: Callable[[], int],
         cluster_clock: Callable[[], Awaitable[int]],
@@ -168,6 +175,7 @@ class Keeper:
     ) -> None:
         self._policies = policies
         self._cluster_id = cluster_id
+        self._decisions = decisions
         self.threads = threads
         self._clock = clock
         self._cluster_clock = cluster_clock
@@ -249,7 +257,7 @@ class Keeper:
     async def _plan_at(
         self, location: str, policy: BackupPolicy, now_ms: int, coming: Kept | None = None
     ) -> list[Decision]:
-        owner, sites = self._owner(policy), await self._other_sites(location, policy, now_ms)
+        owner, sites = await self._owner(policy), await self._other_sites(location, policy, now_ms)
         return await self.threads.use(location, lambda there: decide(there, owner, sites, now_ms, coming))
 
     async def _other_sites(self, location: str, policy: BackupPolicy, now_ms: int) -> OtherSites:
@@ -311,7 +319,7 @@ class Keeper:
 
     async def _step(self, location: str, policy: BackupPolicy, snapshot_id: str, now_ms: int, applied: Applied) -> None:
         try:
-            owner, sites = self._owner(policy), await self._other_sites(location, policy, now_ms)
+            owner, sites = await self._owner(policy), await self._other_sites(location, policy, now_ms)
             if await self.threads.use(location, lambda there: carry_out(there, owner, sites, snapshot_id, now_ms)):
                 applied.removed.append(snapshot_id)
         except StillPromised as why:
@@ -333,8 +341,8 @@ class Keeper:
             )  # fmt: skip
         return found
 
-    def _owner(self, policy: BackupPolicy) -> SnapshotOwner:
-        return SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules)
+    async def _owner(self, policy: BackupPolicy) -> SnapshotOwner:
+        return SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, await self._decisions())
 
     async def _note(self, name: str, lines: list[str]) -> None:
         def change(policy: BackupPolicy) -> BackupPolicy:

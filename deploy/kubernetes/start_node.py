@@ -22,6 +22,8 @@ def identity() -> list[str]:
         with Client(FIRST, timeout_s=30) as client:
             members = client.admin.add_node(0, ADDRESS).members
         (node_id,) = (member.node_id for member in members if member.address == ADDRESS)
+        # The setting may still be there from a restore. This node gets its data from the cluster.
+        os.environ.pop("QUIESCE_NODE_AWAIT_RESTORE", None)
         return ["--node-id", str(node_id), "--join", FIRST]
     # There is no cluster yet. If there is one that has no leader now, its nodes refuse this node.
     initial = {address: node_id for node_id, address in enumerate(FIRST.split(","), 1)}

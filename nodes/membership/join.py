@@ -28,6 +28,7 @@ from quiesce.errors import (
     QuiesceError,
     WrongCluster,
 )
+from quiesce.snapshot.history import Lineage
 from quiesce.v1 import node_pb2
 
 _ASK_S = 2.0
@@ -64,8 +65,9 @@ def admitted(config: NodeConfig, answer: node_pb2.MemberList) -> Identity | None
         NodeIdTaken: a node with this id has taken part already.
         InvalidConfiguration: the node was added with a different address.
     """
-    if config.cluster_id and answer.cluster_id != config.cluster_id:
-        raise WrongCluster(actual=answer.cluster_id, expected=config.cluster_id)
+    lineage = Lineage.reported(answer)
+    if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
+        raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
     if config.node_id in answer.removed_node_ids:
         raise NodeRemoved(node_id=config.node_id, cluster_id=answer.cluster_id)
     check_supported(answer.level)
@@ -90,7 +92,7 @@ def admitted(config: NodeConfig, answer: node_pb2.MemberList) -> Identity | None
             detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added}. "
             f"Start it with --advertise {added}, or run: quiesce nodes address {config.node_id}={config.advertise}"
         )
-    return Identity(config.node_id, answer.cluster_id, addresses)
+    return Identity.of(config.node_id, lineage, addresses)
 
 
 async def join(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> Identity | None:

@@ -3,6 +3,8 @@
 A node whose data directory was lost looks like a node that starts for the first time. The two must be distinguished,
 because a node without its old directory has forgotten its votes and acknowledgements. So each initial member records
 whom it answers, and waits until every other one has answered it.
+
+The members meet under the name of the cluster, and agree on its random id (docs/decisions/0086).
 """
 
 # ruff: noqa: N802
@@ -11,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,15 @@ from typing import Any
 import structlog
 
 from nodes.config import NodeConfig
-from nodes.data_directory import MEETING_FILE, DataDirectory, Identity, read_meeting, write_identity, write_meeting
+from nodes.data_directory import (
+    MEETING_FILE,
+    DataDirectory,
+    Identity,
+    MeetingRecord,
+    read_meeting,
+    write_identity,
+    write_meeting,
+)
 from nodes.membership.addresses import initial_members
 from nodes.raft import initialise_log
 from nodes.raft.disk import check_not_rolled_back
@@ -43,12 +53,13 @@ from quiesce.errors import (
     disk_failed,
 )
 from quiesce.rpc import Server
+from quiesce.snapshot.history import Lineage, new_cluster_id
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 
 _log = structlog.get_logger("new cluster")
 _ASK_S = 2.0
-_PAUSE_S = 0.3
+_PAUSE_S = 0.1
 _SAY_S = 10.0
 # Time for running answers to finish when the server stops.
 _GRACE_S = 0.5
@@ -60,7 +71,7 @@ def check_new(config: NodeConfig) -> None:
     Raises:
         InvalidConfiguration: `members` or `cluster_id` is missing, or there are too many members.
     """
-    for key, value in (("members", config.members), ("cluster_id", config.cluster_id)):
+    for key, value in (("members", config.members), ("cluster_id", config.cluster_name)):
         if not value:
             raise InvalidConfiguration(detail=f"{key}: it is missing, and {config.data} has no data of a node")
     if len(config.members) > MAX_VOTERS:
@@ -79,14 +90,15 @@ def bootstrap(config: NodeConfig, data: DataDirectory) -> Identity:
     """
     check_new(config)
     members = dict(config.members)
-    identity = Identity(config.node_id, config.cluster_id, members, members)
+    cluster_id = new_cluster_id() if len(members) == 1 else ""
+    identity = Identity.of(config.node_id, Lineage(cluster_id, config.cluster_name), members, members)
     data.begin()
     initialise_log(data.raft, voters=sorted(members))
-    if len(identity.members) > 1:
-        write_meeting(data.path, ())
+    if not cluster_id:
+        write_meeting(data.path, MeetingRecord(frozenset()))
     write_identity(data.path, identity)
     data.finished()
-    _log.info("new node created", cluster_id=identity.cluster_id, members=format_members(members))
+    _log.info("new node created", cluster_name=identity.cluster_name, members=format_members(members))
     return identity
 
 
@@ -98,21 +110,34 @@ def confirm_identity(config: NodeConfig, data: DataDirectory, found: Identity) -
     Raises:
         NodeRemoved: the node was removed from its cluster.
         LogRolledBack: an earlier run found that the log lacks acknowledged entries.
-        InvalidConfiguration: the configuration names another node or another cluster.
+        InvalidConfiguration: the configuration names another node, or another cluster at other addresses.
     """
     data.finished()
     if found.node_id != config.node_id:
         raise InvalidConfiguration(
             detail=f"node_id: it is {config.node_id}, but {data.path} belongs to node {found.node_id}"
         )
-    if config.cluster_id and found.cluster_id != config.cluster_id:
-        raise InvalidConfiguration(
-            detail=f"cluster_id: it is {config.cluster_id}, but {data.path} belongs to cluster {found.cluster_id}"
-        )
+    _check_name(config, found)
     check_not_rolled_back(data.path)
     if found.removed:
         raise NodeRemoved(node_id=found.node_id, cluster_id=found.cluster_id)
     return found
+
+
+def _check_name(config: NodeConfig, identity: Identity) -> None:
+    """The configured name is for an empty directory. Another name alone must not keep a node from starting."""
+    name = identity.lineage.name
+    if config.cluster_name in ("", name, identity.cluster_id):
+        return
+    detail = f"cluster_id: it is {config.cluster_name}, but {config.data} belongs to cluster {name}"
+    known = identity.configured or identity.members
+    if any(known.get(node, address) != address for node, address in config.members.items()):
+        # Probably the wrong directory. The node would move the members of its cluster to the configured addresses.
+        raise InvalidConfiguration(detail=f"{detail}, whose members have other addresses. Correct data or cluster_id")
+    if not identity.cluster_id:
+        # The other initial members would wait for this node under the configured name.
+        raise InvalidConfiguration(detail=f"{detail}, which has not started yet. To change the name, empty it")
+    _log.warning(f"{detail}. The cluster keeps its name")
 
 
 async def meet_initial_members(
@@ -122,8 +147,8 @@ async def meet_initial_members(
     server: Server,
     peer_server: PeerServer,
     stop: asyncio.Event,
-) -> bool:
-    """Exchange answers with the other initial members until all have answered. Return False if stopped earlier.
+) -> Identity | None:
+    """Agree with all other initial members on the cluster id. Return the identity with it, or None if stopped earlier.
 
     If this node took part before with another directory, the new directory is left empty, for a node with a new id.
 
@@ -135,8 +160,7 @@ async def meet_initial_members(
     """
     # Use the addresses of the configuration: a wrong address may be the reason why a member has not answered.
     identity = replace(found, members=initial_members(found, config.members))
-    node_id, cluster_id = identity.node_id, identity.cluster_id
-    meeting = Meeting(data.path, node_id=node_id, cluster_id=cluster_id, initial_members=identity.members)
+    meeting = Meeting(data.path, found)
     answers = MeetingAnswers(identity, meeting)
     peer_server.serve({PeerHello.METHOD_MEET: answers.meet}, "the node is waiting for the other initial members")
     node = MeetingNode(identity, client_address(config.advertise), __version__)
@@ -150,10 +174,11 @@ async def meet_initial_members(
         if answers.failed.done():
             answers.failed.result()
         if not asking.done():
-            return False
+            return None
         asking.result()
-        await asyncio.to_thread(meeting.end)
-        return True
+        agreed = await asyncio.to_thread(meeting.end)
+        _log.info("the initial members have agreed on the cluster id", cluster_id=agreed.cluster_id)
+        return agreed
     except DirectoryLost:
         data.discard()
         raise
@@ -166,15 +191,17 @@ async def meet_initial_members(
 
 async def _ask_all(identity: Identity, meeting: Meeting, require_within_s: float) -> None:
     started = said = time.monotonic()
+    others = sorted(identity.members.keys() - {identity.node_id})
     reasons: dict[int, str] = {}
     while meeting.missing:
-        missing = sorted(meeting.missing)
-        answers = await asyncio.gather(*(_ask(identity, node) for node in missing))
-        for node, answer in zip(missing, answers, strict=True):
+        # Ask those again that have answered: the member that proposes the id may have lost its directory since.
+        answers = await asyncio.gather(*(_ask(identity, node) for node in others))
+        for node, answer in zip(others, answers, strict=True):
             if isinstance(answer, QuiesceError):
                 reasons[node] = str(answer)
             else:
-                meeting.hear(node, has_met_all=answer)
+                reasons[node] = "it has not accepted the cluster id yet"
+                meeting.hear(node, answer)
         if not meeting.missing:
             return
         now = time.monotonic()
@@ -189,15 +216,14 @@ async def _ask_all(identity: Identity, meeting: Meeting, require_within_s: float
         await asyncio.sleep(_PAUSE_S)
 
 
-async def _ask(identity: Identity, node: int) -> bool | QuiesceError:
+async def _ask(identity: Identity, node: int) -> MeetResponse | QuiesceError:
     address = internal_address(identity.members[node])
-    caller = PeerHello(cluster_id=identity.cluster_id, from_node_id=identity.node_id)
+    caller = PeerHello(cluster_id=identity.lineage.name, from_node_id=identity.node_id)
     request = MeetRequest(initial_member_ids=sorted(identity.members))
     try:
-        answer = await ask(address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_ASK_S)
+        return await ask(address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_ASK_S)
     except QuiesceError as error:
         return error
-    return answer.has_met_all
 
 
 def _named(members: Mapping[int, str], meeting: Meeting) -> str:
@@ -205,57 +231,86 @@ def _named(members: Mapping[int, str], meeting: Meeting) -> str:
 
 
 class Meeting:
-    """The meeting as one initial member sees it. The member may take part after every other member has answered.
+    """The meeting as one initial member sees it. The member may take part after every other one has named its id.
 
-    Each member first records whom it answers, and then answers. It takes part only after all others have answered it.
-    So if another member takes part already, this node has answered it. If this directory has no record of that, the
-    answer came from another directory that was lost.
+    Each member first records what it answers, and then answers. It takes part only after all others have answered it.
+    So if another member takes part already, this node has answered it, and with that member's cluster id. If this
+    directory has no record of that, the answer came from another directory that was lost.
+
+    The member with the lowest node id proposes the cluster id, and the others repeat its latest proposal. A member
+    never returns to an earlier proposal. So two members cannot end with two ids.
     """
 
-    def __init__(self, directory: Path, *, node_id: int, cluster_id: str, initial_members: Collection[int]) -> None:
+    def __init__(self, directory: Path, identity: Identity) -> None:
         self._directory = directory
-        self._node_id = node_id
-        self._cluster_id = cluster_id
-        self._answered = read_meeting(directory) or set()
-        self._ended = False
+        self._identity = identity
+        self._name = identity.lineage.name
+        self._proposer = min(identity.members)
+        self._record = read_meeting(directory) or MeetingRecord(frozenset())
+        # A random id is written after all members have named it. The node crashed before it removed the record.
+        self._ended = identity.cluster_id not in ("", self._name)
+        self._cluster_id = identity.cluster_id
+        if not self._cluster_id and identity.node_id == self._proposer:
+            self._cluster_id = next(iter(self._record.cluster_ids), new_cluster_id())
+        # The id that each member has named last, since this process started.
+        self._named: dict[int, str] = {}
         # Answers are recorded by several threads. An answer after the end must not create the file again.
         self._lock = threading.Lock()
-        # The members that have not answered since this process started.
-        self.missing = set(initial_members) - {node_id}
 
-    def answer(self, asking: int) -> bool:
-        """Record durably that `asking` gets an answer, and return it: whether this node takes part. Any thread.
+    @property
+    def missing(self) -> set[int]:
+        """The other members that have not named the cluster id that this node would accept."""
+        others = set() if self._ended else self._identity.members.keys() - {self._identity.node_id}
+        return {node for node in others if not self._cluster_id or self._named.get(node) != self._cluster_id}
+
+    def answer(self, asking: int) -> MeetResponse:
+        """Record durably what `asking` gets as an answer, and return it. Any thread.
 
         Raises:
             DiskFailed: the record could not be written. No answer may be sent.
         """
         with self._lock:
-            if not self._ended and asking not in self._answered:
-                write_meeting(self._directory, self._answered | {asking})
-                self._answered.add(asking)
-            return self._ended
+            cluster_id = self._cluster_id
+            cluster_ids = dict.fromkeys(filter(None, (*self._record.cluster_ids, cluster_id)))
+            record = MeetingRecord(self._record.answered | {asking}, tuple(cluster_ids))
+            if not self._ended and record != self._record:
+                write_meeting(self._directory, record)
+                self._record = record
+            return MeetResponse(has_met_all=self._ended, cluster_id=cluster_id)
 
-    def hear(self, member: int, *, has_met_all: bool) -> None:
-        """Process the answer of another member: whether it takes part already.
+    def hear(self, member: int, answer: MeetResponse) -> None:
+        """Process the answer of another member.
 
         Raises:
-            DirectoryLost: it does, so this node must have taken part too, with another directory.
+            DirectoryLost: the member takes part, so this node must have answered it, from another directory.
         """
-        if has_met_all and member not in self._answered:
+        cluster_id = answer.cluster_id if answer.HasField("cluster_id") else self._name
+        was_named = cluster_id in (self._name, *self._record.cluster_ids)
+        if answer.has_met_all and not (member in self._record.answered and was_named):
             raise DirectoryLost(
-                node_id=self._node_id, cluster_id=self._cluster_id, witness=member, path=self._directory
+                node_id=self._identity.node_id, cluster_id=self._name, witness=member, path=self._directory
             )
-        self.missing.discard(member)
+        self._named[member] = cluster_id
+        # A member of version 0.2.0 takes part with the name as the id, whatever it hears. So that id is final.
+        if self._cluster_id != self._name and (cluster_id == self._name or member == self._proposer):
+            self._cluster_id = cluster_id
 
-    def end(self) -> None:
-        """Record that all members have met. From now on this node takes part. Raises DiskFailed."""
+    def end(self) -> Identity:
+        """Record the agreed cluster id, and return the identity with it. From now on this node takes part.
+
+        Raises:
+            DiskFailed: the disk reported an error.
+        """
         with self._lock:
+            identity = replace(self._identity, cluster_id=self._cluster_id)
+            write_identity(self._directory, identity)
             try:
                 (self._directory / MEETING_FILE).unlink()
             except OSError as error:
                 raise disk_failed("remove", self._directory / MEETING_FILE, error) from error
             sync_directory(self._directory)
             self._ended = True
+            return identity
 
 
 class MeetingAnswers:
@@ -271,8 +326,8 @@ class MeetingAnswers:
         """Answer whether this node takes part. If it does not, the answer is recorded before it is sent."""
         own, initial_members = self._identity, sorted(self._identity.members)
         caller, request = call.caller, await call.request(MeetRequest)
-        if caller.cluster_id != own.cluster_id:
-            raise WrongCluster(actual=own.cluster_id, expected=caller.cluster_id)
+        if caller.cluster_id != own.lineage.name:
+            raise WrongCluster(actual=own.lineage.name, expected=caller.cluster_id)
         if sorted(request.initial_member_ids) != initial_members:
             detail = f"node {own.node_id} has the initial members {initial_members}, not {request.initial_member_ids}"
             raise InvalidRequest(detail=detail)
@@ -281,16 +336,18 @@ class MeetingAnswers:
                 detail=f"node {caller.from_node_id} is not an initial member; these are {initial_members}"
             )
         try:
-            has_met_all = await asyncio.to_thread(self._meeting.answer, caller.from_node_id)
+            return await asyncio.to_thread(self._meeting.answer, caller.from_node_id)
         except DiskFailed as error:
             if not self.failed.done():
                 self.failed.set_exception(error)
             raise
-        return MeetResponse(has_met_all=has_met_all)
 
 
 class MeetingNode(node_pb2_grpc.NodeServicer):
-    """Reports the identity of this node. All other calls need a leader and are refused."""
+    """Reports the status of this node, without a cluster id. All other calls are refused.
+
+    That includes `ListMembers`, because a client keeps the cluster id of the first answer.
+    """
 
     def __init__(self, identity: Identity, address: str, version: str) -> None:
         self._identity = identity
@@ -301,26 +358,19 @@ class MeetingNode(node_pb2_grpc.NodeServicer):
         """Report that the node runs and has no leader."""
         return node_pb2.NodeStatus(
             node_id=self._identity.node_id,
-            cluster_id=self._identity.cluster_id,
+            cluster_name=self._identity.lineage.name,
             address=self._address,
             role=node_pb2.NODE_ROLE_FOLLOWER,
             serving=node_pb2.SERVING_STATE_CATCHING_UP,
             version=self._version,
-            members=self._members(),
+            members=[member_message(node, address) for node, address in sorted(self._identity.members.items())],
         )
-
-    async def ListMembers(self, _request: node_pb2.ListMembersRequest, _context: Context) -> node_pb2.MemberList:
-        """Return the initial members."""
-        return node_pb2.MemberList(members=self._members(), cluster_id=self._identity.cluster_id)
-
-    def _members(self) -> list[node_pb2.Member]:
-        return [member_message(node, address) for node, address in sorted(self._identity.members.items())]
 
     async def _refuse(self, _request: Any, _context: Context) -> Any:
         raise NoLeader
 
     refuse: Any = _refuse
-    TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
+    ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = refuse
     GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse

@@ -65,6 +65,7 @@ def _facts(examined: Examined) -> dict[str, Any]:
         "sound": findings.count == 0,
         "node_id": identity.node_id if identity else None,
         "cluster_id": identity.cluster_id if identity else None,
+        "cluster_name": identity.lineage.name if identity else None,
         "last_index": log.last[0] if log.last else None,
         "last_term": log.last[1] if log.last else None,
         "commit_index": log.commit,
@@ -151,4 +152,4 @@ def _whose(examined: Examined) -> str:
     if examined.membership is not None:
         members = f" of {', '.join(f'{node.node_id}={node.address}' for node in examined.membership.nodes)}"
     removed = "; it was removed" if identity.removed else ""
-    return f"Node {identity.node_id}{members}, cluster {identity.cluster_id}{removed}, in {examined.path}."
+    return f"Node {identity.node_id}{members}, cluster {identity.lineage.name}{removed}, in {examined.path}."

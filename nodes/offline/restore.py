@@ -14,7 +14,7 @@ import shlex
 import shutil
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Protocol
@@ -22,7 +22,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from nodes.data_directory import DataDirectory, Identity, write_identity
+from nodes.data_directory import DataDirectory, Identity, identity_of, write_identity
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import StoredRecords, UnfitIndex
@@ -57,6 +57,7 @@ from quiesce.snapshot import (
     database_segments,
     digest,
 )
+from quiesce.snapshot.history import Lineage, new_cluster_id
 from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, allocation_of
 from quiesce.system import POLICY, POLICY_KEY, SYSTEM, document_class
@@ -91,12 +92,13 @@ def restore_into(
     progress: Callable[[RestoreProgress], None] | None = None,
     *,
     exclusions: RestoreExclusions | None = None,
+    cluster_name: str = "",
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
     The caller holds the lock of the directory. `snapshot_id` may be `latest`. `progress` is called after every segment,
     and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
-    After an error the directory is empty.
+    After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
@@ -109,6 +111,7 @@ def restore_into(
     """
     opened = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = opened.find(snapshot_id)
+    lineage = Lineage.of(manifest).successor(cluster_id, manifest.log_position.index, cluster_name)
     data = DataDirectory(data_directory)
     try:
         data_directory.mkdir(parents=True, exist_ok=True)
@@ -116,7 +119,7 @@ def restore_into(
         try:
             with held(opened, manifest.snapshot_id, f"node {node_id} loads it", unprotected=_unprotected):
                 report = load_store(data, opened, manifest, node_id, progress, exclusions)
-            become_member(data, manifest, node_id, cluster_id, members)
+            become_member(data, manifest, Identity.of(node_id, lineage, members, members))
         except BaseException:
             # Leave the directory empty, without the marker of an unfinished attempt.
             data.begin()
@@ -193,17 +196,15 @@ def _exclusion_option(databases: Sequence[str]) -> str:
     return shlex.join(word for name in databases for word in ("--without-database", name))
 
 
-def become_member(
-    data: DataDirectory, manifest: Manifest, node_id: int, cluster_id: str, members: Mapping[int, str]
-) -> None:
+def become_member(data: DataDirectory, manifest: Manifest, identity: Identity) -> None:
     """Create the log of a restored node, and write its identity last. Before that, no daemon accepts the directory."""
     initialise_log(
         data.raft,
         index=manifest.log_position.index + INDEX_STEP,
         term=manifest.log_position.term + 1,
-        voters=list(members),
+        voters=list(identity.members),
     )
-    write_identity(data.path, Identity(node_id, cluster_id, members, members))
+    write_identity(data.path, identity)
     data.finished()
 
 
@@ -467,8 +468,17 @@ def _restore_nodes(
     members, (first, *others) = new_cluster.members, sorted(new_cluster.members)
     loaded = DataDirectory(directory / f"node-{first}")
     report = restore_into(
-        loaded.path, repository, snapshot_id, first, new_cluster.cluster_id, members, progress, exclusions=exclusions
+        loaded.path,
+        repository,
+        snapshot_id,
+        first,
+        new_cluster_id(),
+        members,
+        progress,
+        exclusions=exclusions,
+        cluster_name=new_cluster.cluster_name,
     )
+    identity = identity_of(loaded.path)
     tell = progress or (lambda _: None)
     tell(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
     for node_id in others:
@@ -476,7 +486,7 @@ def _restore_nodes(
         data.path.mkdir()
         data.begin()
         copy_durably(loaded.store, data.store)
-        become_member(data, report.manifest, node_id, new_cluster.cluster_id, members)
+        become_member(data, report.manifest, replace(identity, node_id=node_id))
         tell(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=node_id))
     return report
 

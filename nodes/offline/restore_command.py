@@ -9,7 +9,6 @@ from pathlib import Path
 import click
 
 from quiesce.addresses import format_members, parse_members
-from quiesce.cli.commands.snapshots import cluster_id_option
 from quiesce.cli.completion import complete_snapshots
 from quiesce.cli.options import (
     DIRECTORY,
@@ -17,6 +16,7 @@ from quiesce.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
     as_of_option,
+    cluster_id_option,
     coordinator_option,
     without_address,
 )
@@ -25,6 +25,7 @@ from quiesce.cli.texts import show_restore
 from quiesce.errors import InvalidConfiguration, InvalidRequest
 from quiesce.paths import past_repository
 from quiesce.snapshot import Manifest, decode_manifest
+from quiesce.snapshot.history import Lineage
 from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.snapshot.omissions import NEVER_INCLUDED, omissions
 from quiesce.text import amount, one_line
@@ -148,6 +149,7 @@ def _restore_here(
     first_port: int,
     exclusions: RestoreExclusions,
 ) -> None:
+    from nodes.data_directory import identity_of
     from nodes.offline.restore import restore_cluster
     from quiesce.cli.commands.up import new_layout
     from quiesce.repository import open_repository
@@ -157,7 +159,7 @@ def _restore_here(
     opened = open_repository(repository)
     found = opened.find(snapshot_id, cluster_id)
     # The new cluster gets its own repository, because the old one may hold the last good copy.
-    layout = new_layout(data, host=host, first_port=first_port, nodes=count, repository="")
+    layout = new_layout(data, host=host, first_port=first_port, nodes=count, repository="", name=Lineage.of(found).name)
     with ExitStack() as stack:
         bars = StagedProgress(output, stack)
         report = restore_cluster(
@@ -171,7 +173,8 @@ def _restore_here(
     facts = {
         "snapshot_id": report.manifest.snapshot_id,
         "content_id": report.manifest.content_id,
-        "cluster_id": layout.cluster_id,
+        "cluster_id": identity_of(data / "node-1").cluster_id,
+        "cluster_name": layout.cluster_name,
         "index": report.index,
         "term": report.term,
         "records": report.records,
@@ -183,7 +186,7 @@ def _restore_here(
     }
     text = (
         f"Restored snapshot {report.manifest.snapshot_id}: {amount(report.records, 'records')}, read back and "
-        f"compared.\nCluster {layout.cluster_id} of {amount(count, 'nodes')} created in {data}.\n"
+        f"compared.\nCluster {layout.cluster_name} of {amount(count, 'nodes')} created in {data}.\n"
         f"Start it: quiesce up --data {data}\n"
         f"{_policies_text(report.manifest.policies)}\n"
         f"{_left_out_text(report.manifest, exclusions)}"

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from nodes.data_directory import DataDirectory, Identity, read_identity, write_identity
+from nodes.data_directory import DataDirectory, Identity, identity_of, write_identity
 from nodes.offline.check_files import UntouchedDisk, entries_after
 from nodes.raft import INDEX_STEP, CommittedEntry, initialise_log
 from nodes.raft.log import LogPosition
@@ -30,8 +30,9 @@ from quiesce import durable_files
 from quiesce.addresses import client_address
 from quiesce.client.calls import CLUSTER_KEY
 from quiesce.client.connections import call
-from quiesce.errors import ClusterAlive, DamagedLog, FileUnusable, QuiesceError, disk_failed
+from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, disk_failed
 from quiesce.rpc import open_channel
+from quiesce.snapshot.history import new_cluster_id
 from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce.v1.peer_pb2 import LogEntry, Membership
@@ -60,7 +61,7 @@ def salvage(
     survivor: Survivor,
     target: Path,
     *,
-    cluster_id: str,
+    cluster_name: str = "",
     node_id: int,
     address: str,
     progress: Callable[[int], None] = lambda _: None,
@@ -69,7 +70,8 @@ def salvage(
 
     Entries that may never have reached a majority are applied too, because they may contain acknowledged writes. Leases
     end. Sessions stay, so a repeated write is still applied once. The survivor's directory does not change. The caller
-    holds the locks of both directories. `progress` is called with the number of keys that were read back.
+    holds the locks of both directories. `progress` is called with the number of keys that were read back. The new
+    cluster has a new id, and by default the old name.
 
     After a crash no daemon accepts the unfinished directory as a node, and another run removes it. After an error the
     directory is empty.
@@ -79,7 +81,8 @@ def salvage(
         DamagedStore: the survivor's store cannot be read completely.
         DiskFailed: the disk reported an error.
     """
-    identity = Identity(node_id, cluster_id, {node_id: address})
+    lineage = survivor.identity.lineage.successor(new_cluster_id(), survivor.last.index, cluster_name)
+    identity = Identity.of(node_id, lineage, {node_id: address})
     index, term = survivor.last.index + INDEX_STEP, survivor.term + 1
     data = DataDirectory(target)
     try:
@@ -218,19 +221,6 @@ def _entries(recovered: RecoveredLog, applied: int, raft: Path) -> list[Committe
         except DecodeError as error:
             raise DamagedLog(file=raft, byte=0, detail=f"entry {entry.index}: {error}") from error
     return found
-
-
-def identity_of(directory: Path) -> Identity:
-    """Return the identity in a data directory.
-
-    Raises:
-        FileUnusable: the directory holds no node.
-        DamagedStore: the identity is malformed.
-    """
-    identity = read_identity(directory)
-    if identity is None:
-        raise FileUnusable(file=directory, detail="it is not the data directory of a node")
-    return identity
 
 
 def take_over(source: Path, target: Path) -> None:

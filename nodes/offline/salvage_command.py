@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 @click.option(
     "--address", metavar="HOST:PORT", help="Address of the node in the new cluster (default: the old address)."
 )
-@click.option("--cluster-id", metavar="ID", help="Id of the new cluster (default: a random id).")
+@click.option("--cluster-id", "cluster_name", metavar="NAME", help="Name of the new cluster (default: the old name).")
 @click.option(
     "--node-id", type=click.IntRange(1), metavar="ID", help="Id of the node in the new cluster (default: the old id)."
 )
@@ -38,7 +37,7 @@ def salvage(
     directory: Path,
     data: Path | None,
     address: str | None,
-    cluster_id: str | None,
+    cluster_name: str | None,
     node_id: int | None,
     dry_run: bool,
 ) -> None:
@@ -50,20 +49,16 @@ def salvage(
     lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage the one whose log has
     the greatest term and index.
     """
-    from nodes.data_directory import DataDirectory
-    from nodes.offline.salvage import ask_peers, identity_of, read_survivor
+    from nodes.data_directory import DataDirectory, identity_of
+    from nodes.offline.salvage import ask_peers, read_survivor
     from nodes.offline.salvage import salvage as make_new_cluster
 
     if (data is None) != dry_run:
         raise click.UsageError("Give --data with a new directory, or --dry-run.")
-    _check(address, cluster_id)
+    _check(address, cluster_name)
     old = DataDirectory(directory.expanduser().absolute())
     # Check this first, to avoid creating a lock file in an unrelated directory.
     identity = identity_of(old.path)
-    if cluster_id == identity.cluster_id:
-        raise click.UsageError(
-            f"--cluster-id: {cluster_id} is the id of the old cluster. The new cluster needs another id."
-        )
     old.lock()
     try:
         survivor = read_survivor(old.path)
@@ -87,7 +82,7 @@ def salvage(
                 report = make_new_cluster(
                     survivor,
                     new.path,
-                    cluster_id=cluster_id or uuid.uuid4().hex,
+                    cluster_name=cluster_name or "",
                     node_id=node_id or identity.node_id,
                     address=address or survivor.address,
                     progress=bar.update,
@@ -99,12 +94,12 @@ def salvage(
         old.unlock()
 
 
-def _check(address: str | None, cluster_id: str | None) -> None:
+def _check(address: str | None, cluster_name: str | None) -> None:
     try:
         if address:
             parse_node_address("--address", address)
-        if cluster_id:
-            parse_cluster_id("--cluster-id", cluster_id)
+        if cluster_name:
+            parse_cluster_id("--cluster-id", cluster_name)
     except InvalidConfiguration as error:
         raise click.UsageError(error.fields["detail"]) from error
 
@@ -127,7 +122,7 @@ def _what_it_holds(survivor: Survivor, directory: Path) -> str:
     identity, last = survivor.identity, survivor.last
     removed = "\nThe node was removed from the cluster, and lacks all writes since then." if identity.removed else ""
     return (
-        f"{directory} is node {identity.node_id} of cluster {identity.cluster_id}. "
+        f"{directory} is node {identity.node_id} of cluster {identity.lineage.name}. "
         f"Its log ends at term {last.term}, index {last.index}.\n"
         f"Committed at least up to index {survivor.committed}. After it, the log has "
         f"{amount(survivor.uncertain_commands, 'commands')} in {amount(last.index - survivor.committed, 'entries')}. "
@@ -163,6 +158,7 @@ def _report(output: Output, survivor: Survivor, report: SalvageReport, path: Pat
     address = identity.members[identity.node_id]
     facts = {
         "cluster_id": identity.cluster_id,
+        "cluster_name": identity.cluster_name,
         "node_id": identity.node_id,
         "address": address,
         "data": str(path),
@@ -171,7 +167,7 @@ def _report(output: Output, survivor: Survivor, report: SalvageReport, path: Pat
         "salvaged": _facts(survivor),
     }
     text = (
-        f"Cluster {identity.cluster_id} has one node, {identity.node_id}, in {path}. Start it:\n"
+        f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}"
     )
     output.result(facts, text)

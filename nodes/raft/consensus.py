@@ -82,6 +82,7 @@ class Consensus:
         state: StateMachine,
         on_removed: Callable[[], None],
         options: ConsensusOptions | None = None,
+        cluster_name: str = "",
     ) -> None:
         self._node_id = node_id
         self._directory = directory
@@ -133,6 +134,7 @@ class Consensus:
         self._service = PeerService(
             node_id=node_id,
             cluster_id=cluster_id,
+            cluster_name=cluster_name or cluster_id,
             peers=self._peers,
             thread=self._thread,
             checkpoints=CheckpointReceiver(

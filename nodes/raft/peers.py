@@ -294,6 +294,7 @@ class PeerService:
         *,
         node_id: int,
         cluster_id: str,
+        cluster_name: str,
         peers: Peers,
         thread: RaftThread,
         checkpoints: CheckpointReceiver,
@@ -302,6 +303,7 @@ class PeerService:
     ) -> None:
         self._node_id = node_id
         self._cluster_id = cluster_id
+        self._cluster_name = cluster_name
         self._peers = peers
         self._thread = thread
         self.checkpoints = checkpoints
@@ -361,9 +363,9 @@ class PeerService:
         This node may already rely on a vote or an acknowledgement of the caller.
         """
         await call.request(MeetRequest)
-        if call.caller.cluster_id != self._cluster_id:
-            raise WrongCluster(actual=self._cluster_id, expected=call.caller.cluster_id)
-        return MeetResponse(has_met_all=True)
+        if call.caller.cluster_id not in (self._cluster_name, self._cluster_id):
+            raise WrongCluster(actual=self._cluster_name, expected=call.caller.cluster_id)
+        return MeetResponse(has_met_all=True, cluster_id=self._cluster_id)
 
     async def _get_acknowledged(self, call: IncomingCall) -> GetAcknowledgedResponse:
         """Return which entries the calling node has acknowledged to this leader."""

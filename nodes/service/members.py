@@ -24,6 +24,7 @@ from quiesce.errors import (
     NotLeader,
     QuiesceError,
 )
+from quiesce.snapshot.history import Lineage
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 
@@ -40,7 +41,7 @@ class ClusterMembers:
         self,
         *,
         node_id: int,
-        cluster_id: str,
+        lineage: Lineage,
         backup_priority: int,
         nobackup: bool,
         consensus: Consensus,
@@ -49,7 +50,7 @@ class ClusterMembers:
         serving_control: ServingControl,
     ) -> None:
         self._node_id = node_id
-        self._cluster_id = cluster_id
+        self._lineage = lineage
         self._backup_priority = backup_priority
         self._nobackup = nobackup
         self._consensus = consensus
@@ -79,7 +80,12 @@ class ClusterMembers:
         return node_pb2.MemberList(
             members=members,
             leader_id=self._consensus.status().leader_id,
-            cluster_id=self._cluster_id,
+            cluster_id=self._lineage.cluster_id,
+            cluster_name=self._lineage.name,
+            ancestors=[
+                node_pb2.ClusterAncestor(cluster_id=ancestor.cluster_id, index=ancestor.index)
+                for ancestor in self._lineage.ancestors
+            ],
             removed_node_ids=held.removed if held is not None else (),
             level=self._state.level,
             drained_node_id=drained_node(store_state.lease),

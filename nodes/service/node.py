@@ -71,6 +71,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         return node_pb2.NodeStatus(
             node_id=self.identity.node_id,
             cluster_id=self.identity.cluster_id,
+            cluster_name=self.identity.lineage.name,
             address=self.consensus.addresses().get(self.identity.node_id, self.address),
             role=status.role,
             serving=int(self.gate.state),  # type: ignore[arg-type]

@@ -159,6 +159,12 @@ def used_address(ctx: click.Context, name: str) -> str:
     return addresses
 
 
+def cluster_id_option(function: Decorated) -> Decorated:
+    """Add `--cluster-id`, passed as `cluster_id: str`. Every command that accepts `latest` needs it."""
+    text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several histories."
+    return click.option("--cluster-id", default="", metavar="NAME|ID", help=text)(function)
+
+
 def find_cluster_id(addresses: str) -> str:
     """Return the id of the cluster that answers at these addresses; empty if none does."""
     from quiesce.client import Client

@@ -50,7 +50,8 @@ def summary_lines(summary: SnapshotSummary) -> dict[str, str]:
         "Snapshot": summary.id,
         "Content id": summary.content_id,
         "Log position": f"term {summary.log_position.term}, index {summary.log_position.index}",
-        "Replica": f"node {summary.node_id} of cluster {summary.cluster_id}",
+        "Replica": f"node {summary.node_id} of cluster {summary.cluster_name or summary.cluster_id}",
+        "Cluster id": summary.cluster_id,
         "Taken": f"{time_text(taken_ms)}, stored {stored_after} later",
         "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
         "Records": f"{summary.records:,} in {amount(summary.pages, 'pages')}, "

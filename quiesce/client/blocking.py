@@ -327,6 +327,8 @@ class BlockingSnapshots(BlockingCoordinatorClient[Snapshots]):
     pin = waits(Snapshots.pin)
     unpin = waits(Snapshots.unpin)
     explain = waits(Snapshots.explain)
+    confirm_new_history = waits(Snapshots.confirm_new_history)
+    hand_over = waits(Snapshots.hand_over)
 
 
 class BlockingPolicies(BlockingCoordinatorClient[Policies]):

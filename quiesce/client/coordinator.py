@@ -342,11 +342,11 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         Args:
             snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
             repository: the repository; empty: the coordinator's default.
-            cluster_id: the id of the snapshot's cluster, or the beginning of that id; empty: any cluster.
+            cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
 
         Raises:
             UnknownSnapshot: there is no such snapshot.
-            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several clusters.
+            SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several histories.
         """
         request = arguments.message(
             snapshot_pb2.GetSnapshotRequest,
@@ -386,6 +386,25 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             exclusions=exclusions,
         )
         return self._read(lambda stub: stub.Restore, request, "the restore", once=True)
+
+    async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
+        """Let the cluster back up after HistoryConflict. Return the snapshots of the other histories, which stay."""
+        request = arguments.message(snapshot_pb2.ConfirmNewHistoryRequest, repository=repository, dry_run=dry_run)
+        return await self._call(lambda stub: stub.ConfirmNewHistory, request, "confirming the new history", once=True)
+
+    async def hand_over(
+        self, cluster_id: str, *, repository: str = "", dry_run: bool = False
+    ) -> snapshot_pb2.OtherSnapshots:
+        """Let the policies of the cluster apply their rules to the snapshots of another cluster, and return these.
+
+        Raises:
+            UnknownSnapshot, SeveralClusters: `cluster_id` does not mean exactly one other cluster with snapshots.
+            NotAllowed: a snapshot is outside the history of this cluster, and the caller lacks the right `purge`.
+        """
+        request = arguments.message(
+            snapshot_pb2.HandOverSnapshotsRequest, repository=repository, cluster_id=cluster_id, dry_run=dry_run
+        )
+        return await self._call(lambda stub: stub.HandOver, request, "handing over the snapshots", once=True)
 
     async def explain(self, snapshot_id: str, *, repository: str = "") -> SnapshotExplanation:
         """Return why a snapshot is kept or will be removed. Raises UnknownSnapshot."""

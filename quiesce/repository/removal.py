@@ -247,11 +247,14 @@ def whole(repository: Repository, manifests: list[Manifest]) -> list[Manifest]:
     ]
 
 
-def keep_enough(repository: Repository, minimum: int = 1) -> Callable[[Standing], None]:
+def keep_enough(
+    repository: Repository, minimum: int = 1, owns: Callable[[Manifest], bool] | None = None
+) -> Callable[[Standing], None]:
     """Return a check that raises LastSnapshot if fewer than `minimum` snapshots could replace the removed one.
 
     A replacement is undamaged, has all its databases, and is of the same cluster. If a policy made the removed
     snapshot, only snapshots of that policy count. A damaged snapshot is protected too, because it may be repaired.
+    `owns` says which snapshots count as those of the same cluster, if some were handed over.
     """
 
     def check(standing: Standing) -> None:
@@ -261,7 +264,7 @@ def keep_enough(repository: Repository, minimum: int = 1) -> Callable[[Standing]
         replacements = [
             manifest
             for manifest in standing.left
-            if manifest.cluster_id == removed.cluster_id
+            if (owns(manifest) if owns else manifest.cluster_id == removed.cluster_id)
             and removed.policy in ("", manifest.policy)
             and manifest.holds_databases_of(removed)
         ]

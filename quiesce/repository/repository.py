@@ -21,7 +21,6 @@ from quiesce.errors import (
     LeaseLost,
     RepositoryMissing,
     RepositoryUnusable,
-    SeveralClusters,
     SnapshotExists,
     SnapshotObjectGone,
     UnknownSnapshot,
@@ -30,6 +29,7 @@ from quiesce.paths import Bucket, repository_place
 from quiesce.repository import notes, storage
 from quiesce.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
 from quiesce.snapshot.containers import MalformedObject, PackEntry, digest, pack_index, seal, unseal
+from quiesce.snapshot.history import find_latest, select_cluster
 from quiesce.snapshot.manifest import (
     LATEST,
     Manifest,
@@ -276,32 +276,20 @@ class Repository:
 
         Args:
             snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-            cluster_id: the id of the snapshot's cluster, or the beginning of that id. If it is empty, `latest` requires
-                that all snapshots are of one cluster.
+            cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id. If it is empty,
+                `latest` requires that all snapshots are of one history.
 
         Raises:
             UnknownSnapshot: there is no such snapshot.
-            SeveralClusters: `latest` is ambiguous, because there are snapshots of several clusters.
+            SeveralClusters: `latest` is ambiguous, because there are snapshots of several histories.
             DamagedObject: the manifest is damaged. With `latest`, any manifest is, because it might be the newest one.
         """
-        if snapshot_id != LATEST:
-            found = self.read_manifest(snapshot_id)
-            if found.cluster_id.startswith(cluster_id):
-                return found
+        if snapshot_id == LATEST:
+            return find_latest(self.list_snapshots(), cluster_id, self.location)
+        manifest = self.read_manifest(snapshot_id)
+        if not select_cluster([manifest], cluster_id):
             raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {cluster_id}", repository=self.location)
-        manifests = self.list_snapshots()
-        clusters = {one.cluster_id for one in manifests if one.cluster_id.startswith(cluster_id)}
-        if len(clusters) > 1 and cluster_id not in clusters:
-            raise SeveralClusters(repository=self.location, clusters=_clusters_text(manifests))
-        wanted = cluster_id if cluster_id in clusters else "".join(clusters)
-        complete = [one for one in manifests if one.complete and one.cluster_id == wanted]
-        if not complete:
-            text = "of all databases" + (f" of cluster {cluster_id}" if cluster_id else "")
-            raise UnknownSnapshot(snapshot_id=text, repository=self.location)
-        # Compare log positions, because the clocks of two nodes may differ.
-        return max(
-            complete, key=lambda one: (one.log_position.index, one.log_position.term, one.started_ms, one.snapshot_id)
-        )
+        return manifest
 
     def publish_manifest(self, manifest: Manifest) -> None:
         """Publish a snapshot atomically. The repository must already contain all objects that the manifest names.
@@ -502,9 +490,3 @@ def first_missing(repository: Repository, manifest: Manifest, sizes: dict[str, i
 
 
 _FORMAT_NAME = "quiesce-repository"
-
-
-def _clusters_text(manifests: list[Manifest]) -> str:
-    """Return the clusters of some manifests as text, each with its newest snapshot."""
-    newest = {one.cluster_id: one.snapshot_id for one in manifests}
-    return ", ".join(f"{cluster} (newest snapshot {snapshot})" for cluster, snapshot in newest.items())

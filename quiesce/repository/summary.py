@@ -115,6 +115,7 @@ def _summary(manifest: Manifest, verified_ms: int, pinned: str) -> snapshot_pb2.
         content_id=manifest.content_id,
         log_position=node_pb2.CheckpointPosition(term=at.term, index=at.index, time_ms=at.time_ms, epoch=at.epoch),
         cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name or manifest.cluster_id,
         node_id=manifest.node_id,
         started_ms=manifest.started_ms,
         ended_ms=manifest.ended_ms,

@@ -97,7 +97,20 @@ _OPEN = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 _ELSEWHERE = {NotLeader.reason(), NoLeader.reason()}
 _TEXT_CHARACTERS = 200
 # The fields of a request that say what it is about. Others may have secrets, or be long.
-_SUBJECTS = ("name", "database", "user", "id", "repository", "snapshot_id", "policy", "node_id", "address", "job_id")
+_SUBJECTS = (
+    "name",
+    "database",
+    "user",
+    "id",
+    "repository",
+    "snapshot_id",
+    "policy",
+    "node_id",
+    "address",
+    "job_id",
+    "cluster_id",
+    "dry_run",
+)
 _KEPT_TOKENS = 1_000
 # The rights of the callers of open streams are checked again after this time.
 _AGAIN_S = 5.0

@@ -42,6 +42,8 @@ Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
 # The limit of the coordinator.
 _POLICIES = 1_000
 NAMED_INDEXES = 1_000
+# Older ancestors are forgotten, and count as unrelated clusters.
+MAX_ANCESTORS = 100
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
@@ -53,6 +55,13 @@ class ManifestPosition(msgspec.Struct, frozen=True):
     index: Count
     time_ms: Time
     epoch: Count
+
+
+class Ancestor(msgspec.Struct, frozen=True):
+    """A cluster from which another one was restored or salvaged, and the last index of its log that was taken over."""
+
+    cluster_id: Name
+    index: Count
 
 
 class DatabaseSummary(msgspec.Struct, frozen=True):
@@ -155,6 +164,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_POLICIES)] | None = None
     # None: a node or a coordinator before version 0.3.0 took part.
     source: SourceState | None = None
+    # Empty: version 0.2.0 or earlier published the snapshot, and the name is `cluster_id`.
+    cluster_name: Name = ""
+    # The nearest first.
+    ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
+    # What an operator has confirmed to be outside this history: ids of clusters that have the same name, and ids of
+    # snapshots that this cluster made before it was set back to an earlier state.
+    unrelated_clusters: list[Name] = []
+    abandoned_snapshots: list[Name] = []
     format: int = FORMAT_VERSION
 
     def holds_databases_of(self, other: Manifest) -> bool:

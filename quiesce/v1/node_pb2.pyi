@@ -142,10 +142,12 @@ class NodeStatus(_message.Message):
     SUPPORTED_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LONG_READS_FIELD_NUMBER: _builtins.int
     ALLOWS_SOFT_DRAIN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
+    """Empty: the node waits for a restore, or for the other initial members."""
     address: _builtins.str
     role: Global___NodeRole.ValueType
     serving: Global___ServingState.ValueType
@@ -165,6 +167,8 @@ class NodeStatus(_message.Message):
     """The highest level that this node supports. 0: version 0.1.0, whose level is 1."""
     clock_ms: _builtins.int
     """The clock of this node when it answered, in Unix milliseconds. 0: not known, from an older version."""
+    cluster_name: _builtins.str
+    """Empty: version 0.2.0 or earlier, or a node without a configured name that waits for a restore."""
     long_reads: _builtins.int
     """The scans and views that have been open on this node for more than a moment."""
     allows_soft_drain: _builtins.bool
@@ -208,12 +212,13 @@ class NodeStatus(_message.Message):
         supported_level: _builtins.int = ...,
         cluster_level: Global___ClusterLevel | None = ...,
         clock_ms: _builtins.int = ...,
+        cluster_name: _builtins.str = ...,
         long_reads: _builtins.int = ...,
         allows_soft_drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "commit_index", b"commit_index", "disk", b"disk", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -431,15 +436,20 @@ class MemberList(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     DRAINED_NODE_ID_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    ANCESTORS_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
     cluster_id: _builtins.str
+    """Random. It changes with each restore, salvage and new installation."""
     drained_node_id: _builtins.int
     """Send new calls to other nodes than this one. 0: no node is drained."""
     applied_index: _builtins.int
     """The log index at which `drained_node_id` was read. Of two answers, the one with the greater index is right.
     0: from a version that does not report the drained node.
     """
+    cluster_name: _builtins.str
+    """The name that the operator chose. Empty: version 0.2.0 or earlier, for which it is `cluster_id`."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -448,6 +458,10 @@ class MemberList(_message.Message):
 
     @_builtins.property
     def level(self) -> Global___ClusterLevel: ...
+    @_builtins.property
+    def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterAncestor]:
+        """The clusters from which this one was restored or salvaged, the nearest first."""
+
     def __init__(
         self,
         *,
@@ -458,14 +472,39 @@ class MemberList(_message.Message):
         level: Global___ClusterLevel | None = ...,
         drained_node_id: _builtins.int = ...,
         applied_index: _builtins.int = ...,
+        cluster_name: _builtins.str = ...,
+        ancestors: _abc.Iterable[Global___ClusterAncestor] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberList: _TypeAlias = MemberList  # noqa: Y015
+
+@_typing.final
+class ClusterAncestor(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    index: _builtins.int
+    """The last index of its log that its successor took over."""
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterAncestor: _TypeAlias = ClusterAncestor  # noqa: Y015
 
 @_typing.final
 class AddNodeRequest(_message.Message):

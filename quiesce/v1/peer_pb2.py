@@ -29,7 +29,7 @@ from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import record_pb2 as quiesce_dot_v1_dot_record__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quiesce/v1/peer.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x16quiesce/v1/audit.proto\x1a\x19quiesce/v1/database.proto\x1a\x15quiesce/v1/node.proto\x1a\x17quiesce/v1/record.proto\"\xa6\x02\n\tPeerHello\x12,\n\x06method\x18\x01 \x01(\x0e\x32\x1c.quiesce.v1.PeerHello.Method\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x66rom_node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x66rom_address\x18\x04 \x01(\t\x12\r\n\x05level\x18\x05 \x01(\r\"\x9b\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x18\n\x14METHOD_SEND_MESSAGES\x10\x01\x12\x16\n\x12METHOD_OFFER_STATE\x10\x02\x12\x19\n\x15METHOD_TRANSFER_STATE\x10\x03\x12\x0f\n\x0bMETHOD_MEET\x10\x04\x12\x1b\n\x17METHOD_GET_ACKNOWLEDGED\x10\x05\"B\n\tRaftBatch\x12\x10\n\x08messages\x18\x01 \x03(\x0c\x12\x10\n\x08\x63lock_ms\x18\x02 \x01(\x04\x12\x11\n\tdisk_full\x18\x03 \x01(\x08\"\x9f\x01\n\nStateOffer\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12/\n\x07\x65\x61rlier\x18\x03 \x03(\x0b\x32\x1e.quiesce.v1.StateOffer.Earlier\x1a\x34\n\x07\x45\x61rlier\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x12\n\nsame_files\x18\x02 \x03(\t\"A\n\rReceivedState\x12\r\n\x05\x66iles\x18\x01 \x03(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"\xe9\x01\n\nStateChunk\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.StateChunk.Header\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x17\n\nfile_crc32\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04last\x18\x06 \x01(\x08\x1a\x45\n\x06Header\x12\x0f\n\x07message\x18\x01 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x15\n\rcheckpoint_id\x18\x03 \x01(\tB\r\n\x0b_file_crc32\"\x10\n\x0eStateInstalled\")\n\x0bMeetRequest\x12\x1a\n\x12initial_member_ids\x18\x01 \x03(\x04\"#\n\x0cMeetResponse\x12\x13\n\x0bhas_met_all\x18\x01 \x01(\x08\"\x18\n\x16GetAcknowledgedRequest\"6\n\x17GetAcknowledgedResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"1\n\x08LogEntry\x12%\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.Command\"\xc7\x08\n\x07\x43ommand\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\r\n\x05level\x18\x11 \x01(\r\x12\x36\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.OpenSessionRequestH\x00\x12)\n\x05write\x18\x04 \x01(\x0b\x32\x18.quiesce.v1.WriteRequestH\x00\x12<\n\x0f\x63reate_database\x18\x05 \x01(\x0b\x32!.quiesce.v1.CreateDatabaseRequestH\x00\x12\x38\n\rdrop_database\x18\x06 \x01(\x0b\x32\x1f.quiesce.v1.DropDatabaseRequestH\x00\x12\x36\n\x0c\x61lter_schema\x18\x07 \x01(\x0b\x32\x1e.quiesce.v1.AlterSchemaRequestH\x00\x12>\n\x10publish_database\x18\x08 \x01(\x0b\x32\".quiesce.v1.PublishDatabaseRequestH\x00\x12)\n\x05\x64rain\x18\t \x01(\x0b\x32\x18.quiesce.v1.DrainRequestH\x00\x12\x34\n\x0brenew_drain\x18\n \x01(\x0b\x32\x1d.quiesce.v1.RenewDrainRequestH\x00\x12-\n\x07undrain\x18\x0b \x01(\x0b\x32\x1a.quiesce.v1.UndrainRequestH\x00\x12\x33\n\ncheckpoint\x18\x0c \x01(\x0b\x32\x1d.quiesce.v1.CheckpointRequestH\x00\x12\x31\n\radvance_clock\x18\r \x01(\x0b\x32\x18.quiesce.v1.AdvanceClockH\x00\x12\x39\n\x11\x63hange_membership\x18\x0e \x01(\x0b\x32\x1c.quiesce.v1.MembershipChangeH\x00\x12\x32\n\x10\x61\x64opt_membership\x18\x0f \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12\x32\n\x10\x63hange_addresses\x18\x10 \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12-\n\x0b\x62uild_index\x18\x12 \x01(\x0b\x32\x16.quiesce.v1.BuildIndexH\x00\x12\x33\n\x0e\x63hange_account\x18\x13 \x01(\x0b\x32\x19.quiesce.v1.ChangeAccountH\x00\x12/\n\x0braise_level\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.ClusterLevelH\x00\x12\x32\n\nhold_level\x18\x15 \x01(\x0b\x32\x1c.quiesce.v1.HoldLevelRequestH\x00\x12\x45\n\x14\x61ppend_audit_entries\x18\x16 \x01(\x0b\x32%.quiesce.v1.AppendAuditEntriesRequestH\x00\x42\t\n\x07\x63ommand\"\x84\x01\n\nMembership\x12*\n\x05nodes\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.Membership.Node\x12\x0f\n\x07removed\x18\x02 \x03(\x04\x1a\x39\n\x04Node\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07learner\x18\x03 \x01(\x08\"m\n\x10MembershipChange\x12*\n\x03\x61\x64\x64\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.Membership.NodeH\x00\x12\x11\n\x07promote\x18\x02 \x01(\x04H\x00\x12\x10\n\x06remove\x18\x03 \x01(\x04H\x00\x42\x08\n\x06\x63hange\"Q\n\x07\x41\x63\x63ount\x12\x1e\n\x04user\x18\x01 \x01(\x0b\x32\x10.quiesce.v1.User\x12\x15\n\rpassword_hash\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"_\n\rChangeAccount\x12$\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0b\x32\x13.quiesce.v1.Account\x12\x0e\n\x06\x64\x65lete\x18\x02 \x01(\x08\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\"\x9e\x01\n\nAuditState\x12\x32\n\x06\x63hains\x18\x01 \x03(\x0b\x32\".quiesce.v1.AuditState.ChainsEntry\x12\x10\n\x08requests\x18\x02 \x03(\x0c\x1aJ\n\x0b\x43hainsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState:\x02\x38\x01\"\x0e\n\x0c\x41\x64vanceClock\"S\n\nBuildIndex\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x10\n\x08index_id\x18\x02 \x01(\r\x12\x0f\n\x07records\x18\x03 \x01(\r\x12\r\n\x05\x62ytes\x18\x04 \x01(\r\"\x96\x03\n\x07Outcome\x12&\n\x07\x66\x61ilure\x18\x01 \x01(\x0b\x32\x13.quiesce.v1.FailureH\x00\x12*\n\x05write\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.WriteResponseH\x00\x12\x37\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.OpenSessionResponseH\x00\x12(\n\x08\x64\x61tabase\x18\x04 \x01(\x0b\x32\x14.quiesce.v1.DatabaseH\x00\x12)\n\x05lease\x18\x05 \x01(\x0b\x32\x18.quiesce.v1.ReplicaLeaseH\x00\x12\x36\n\x0clog_position\x18\x06 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPositionH\x00\x12 \n\x04\x64one\x18\x07 \x01(\x0b\x32\x10.quiesce.v1.DoneH\x00\x12,\n\nmembership\x18\x08 \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12\x16\n\x0erequest_digest\x18\t \x01(\x0c\x42\t\n\x07outcome\"\x06\n\x04\x44one\"y\n\x07\x46\x61ilure\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12/\n\x06\x66ields\x18\x02 \x03(\x0b\x32\x1f.quiesce.v1.Failure.FieldsEntry\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42/\n\nquiesce.v1B\tPeerProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quiesce/v1/peer.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x16quiesce/v1/audit.proto\x1a\x19quiesce/v1/database.proto\x1a\x15quiesce/v1/node.proto\x1a\x17quiesce/v1/record.proto\"\xa6\x02\n\tPeerHello\x12,\n\x06method\x18\x01 \x01(\x0e\x32\x1c.quiesce.v1.PeerHello.Method\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x14\n\x0c\x66rom_node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x66rom_address\x18\x04 \x01(\t\x12\r\n\x05level\x18\x05 \x01(\r\"\x9b\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x18\n\x14METHOD_SEND_MESSAGES\x10\x01\x12\x16\n\x12METHOD_OFFER_STATE\x10\x02\x12\x19\n\x15METHOD_TRANSFER_STATE\x10\x03\x12\x0f\n\x0bMETHOD_MEET\x10\x04\x12\x1b\n\x17METHOD_GET_ACKNOWLEDGED\x10\x05\"B\n\tRaftBatch\x12\x10\n\x08messages\x18\x01 \x03(\x0c\x12\x10\n\x08\x63lock_ms\x18\x02 \x01(\x04\x12\x11\n\tdisk_full\x18\x03 \x01(\x08\"\x9f\x01\n\nStateOffer\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12/\n\x07\x65\x61rlier\x18\x03 \x03(\x0b\x32\x1e.quiesce.v1.StateOffer.Earlier\x1a\x34\n\x07\x45\x61rlier\x12\x15\n\rcheckpoint_id\x18\x01 \x01(\t\x12\x12\n\nsame_files\x18\x02 \x03(\t\"A\n\rReceivedState\x12\r\n\x05\x66iles\x18\x01 \x03(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"\xe9\x01\n\nStateChunk\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.StateChunk.Header\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x17\n\nfile_crc32\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04last\x18\x06 \x01(\x08\x1a\x45\n\x06Header\x12\x0f\n\x07message\x18\x01 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x02 \x01(\x04\x12\x15\n\rcheckpoint_id\x18\x03 \x01(\tB\r\n\x0b_file_crc32\"\x10\n\x0eStateInstalled\")\n\x0bMeetRequest\x12\x1a\n\x12initial_member_ids\x18\x01 \x03(\x04\"K\n\x0cMeetResponse\x12\x13\n\x0bhas_met_all\x18\x01 \x01(\x08\x12\x17\n\ncluster_id\x18# \x01(\tH\x00\x88\x01\x01\x42\r\n\x0b_cluster_id\"\x18\n\x16GetAcknowledgedRequest\"6\n\x17GetAcknowledgedResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"1\n\x08LogEntry\x12%\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x13.quiesce.v1.Command\"\xc7\x08\n\x07\x43ommand\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\r\n\x05level\x18\x11 \x01(\r\x12\x36\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.OpenSessionRequestH\x00\x12)\n\x05write\x18\x04 \x01(\x0b\x32\x18.quiesce.v1.WriteRequestH\x00\x12<\n\x0f\x63reate_database\x18\x05 \x01(\x0b\x32!.quiesce.v1.CreateDatabaseRequestH\x00\x12\x38\n\rdrop_database\x18\x06 \x01(\x0b\x32\x1f.quiesce.v1.DropDatabaseRequestH\x00\x12\x36\n\x0c\x61lter_schema\x18\x07 \x01(\x0b\x32\x1e.quiesce.v1.AlterSchemaRequestH\x00\x12>\n\x10publish_database\x18\x08 \x01(\x0b\x32\".quiesce.v1.PublishDatabaseRequestH\x00\x12)\n\x05\x64rain\x18\t \x01(\x0b\x32\x18.quiesce.v1.DrainRequestH\x00\x12\x34\n\x0brenew_drain\x18\n \x01(\x0b\x32\x1d.quiesce.v1.RenewDrainRequestH\x00\x12-\n\x07undrain\x18\x0b \x01(\x0b\x32\x1a.quiesce.v1.UndrainRequestH\x00\x12\x33\n\ncheckpoint\x18\x0c \x01(\x0b\x32\x1d.quiesce.v1.CheckpointRequestH\x00\x12\x31\n\radvance_clock\x18\r \x01(\x0b\x32\x18.quiesce.v1.AdvanceClockH\x00\x12\x39\n\x11\x63hange_membership\x18\x0e \x01(\x0b\x32\x1c.quiesce.v1.MembershipChangeH\x00\x12\x32\n\x10\x61\x64opt_membership\x18\x0f \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12\x32\n\x10\x63hange_addresses\x18\x10 \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12-\n\x0b\x62uild_index\x18\x12 \x01(\x0b\x32\x16.quiesce.v1.BuildIndexH\x00\x12\x33\n\x0e\x63hange_account\x18\x13 \x01(\x0b\x32\x19.quiesce.v1.ChangeAccountH\x00\x12/\n\x0braise_level\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.ClusterLevelH\x00\x12\x32\n\nhold_level\x18\x15 \x01(\x0b\x32\x1c.quiesce.v1.HoldLevelRequestH\x00\x12\x45\n\x14\x61ppend_audit_entries\x18\x16 \x01(\x0b\x32%.quiesce.v1.AppendAuditEntriesRequestH\x00\x42\t\n\x07\x63ommand\"\x84\x01\n\nMembership\x12*\n\x05nodes\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.Membership.Node\x12\x0f\n\x07removed\x18\x02 \x03(\x04\x1a\x39\n\x04Node\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07learner\x18\x03 \x01(\x08\"m\n\x10MembershipChange\x12*\n\x03\x61\x64\x64\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.Membership.NodeH\x00\x12\x11\n\x07promote\x18\x02 \x01(\x04H\x00\x12\x10\n\x06remove\x18\x03 \x01(\x04H\x00\x42\x08\n\x06\x63hange\"Q\n\x07\x41\x63\x63ount\x12\x1e\n\x04user\x18\x01 \x01(\x0b\x32\x10.quiesce.v1.User\x12\x15\n\rpassword_hash\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"_\n\rChangeAccount\x12$\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0b\x32\x13.quiesce.v1.Account\x12\x0e\n\x06\x64\x65lete\x18\x02 \x01(\x08\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\"\x9e\x01\n\nAuditState\x12\x32\n\x06\x63hains\x18\x01 \x03(\x0b\x32\".quiesce.v1.AuditState.ChainsEntry\x12\x10\n\x08requests\x18\x02 \x03(\x0c\x1aJ\n\x0b\x43hainsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState:\x02\x38\x01\"\x0e\n\x0c\x41\x64vanceClock\"S\n\nBuildIndex\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x10\n\x08index_id\x18\x02 \x01(\r\x12\x0f\n\x07records\x18\x03 \x01(\r\x12\r\n\x05\x62ytes\x18\x04 \x01(\r\"\x96\x03\n\x07Outcome\x12&\n\x07\x66\x61ilure\x18\x01 \x01(\x0b\x32\x13.quiesce.v1.FailureH\x00\x12*\n\x05write\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.WriteResponseH\x00\x12\x37\n\x0copen_session\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.OpenSessionResponseH\x00\x12(\n\x08\x64\x61tabase\x18\x04 \x01(\x0b\x32\x14.quiesce.v1.DatabaseH\x00\x12)\n\x05lease\x18\x05 \x01(\x0b\x32\x18.quiesce.v1.ReplicaLeaseH\x00\x12\x36\n\x0clog_position\x18\x06 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPositionH\x00\x12 \n\x04\x64one\x18\x07 \x01(\x0b\x32\x10.quiesce.v1.DoneH\x00\x12,\n\nmembership\x18\x08 \x01(\x0b\x32\x16.quiesce.v1.MembershipH\x00\x12\x16\n\x0erequest_digest\x18\t \x01(\x0c\x42\t\n\x07outcome\"\x06\n\x04\x44one\"y\n\x07\x46\x61ilure\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12/\n\x06\x66ields\x18\x02 \x03(\x0b\x32\x1f.quiesce.v1.Failure.FieldsEntry\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42/\n\nquiesce.v1B\tPeerProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -62,39 +62,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MEETREQUEST']._serialized_start=1009
   _globals['_MEETREQUEST']._serialized_end=1050
   _globals['_MEETRESPONSE']._serialized_start=1052
-  _globals['_MEETRESPONSE']._serialized_end=1087
-  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_start=1089
-  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_end=1113
-  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_start=1115
-  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_end=1169
-  _globals['_LOGENTRY']._serialized_start=1171
-  _globals['_LOGENTRY']._serialized_end=1220
-  _globals['_COMMAND']._serialized_start=1223
-  _globals['_COMMAND']._serialized_end=2318
-  _globals['_MEMBERSHIP']._serialized_start=2321
-  _globals['_MEMBERSHIP']._serialized_end=2453
-  _globals['_MEMBERSHIP_NODE']._serialized_start=2396
-  _globals['_MEMBERSHIP_NODE']._serialized_end=2453
-  _globals['_MEMBERSHIPCHANGE']._serialized_start=2455
-  _globals['_MEMBERSHIPCHANGE']._serialized_end=2564
-  _globals['_ACCOUNT']._serialized_start=2566
-  _globals['_ACCOUNT']._serialized_end=2647
-  _globals['_CHANGEACCOUNT']._serialized_start=2649
-  _globals['_CHANGEACCOUNT']._serialized_end=2744
-  _globals['_AUDITSTATE']._serialized_start=2747
-  _globals['_AUDITSTATE']._serialized_end=2905
-  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_start=2831
-  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_end=2905
-  _globals['_ADVANCECLOCK']._serialized_start=2907
-  _globals['_ADVANCECLOCK']._serialized_end=2921
-  _globals['_BUILDINDEX']._serialized_start=2923
-  _globals['_BUILDINDEX']._serialized_end=3006
-  _globals['_OUTCOME']._serialized_start=3009
-  _globals['_OUTCOME']._serialized_end=3415
-  _globals['_DONE']._serialized_start=3417
-  _globals['_DONE']._serialized_end=3423
-  _globals['_FAILURE']._serialized_start=3425
-  _globals['_FAILURE']._serialized_end=3546
-  _globals['_FAILURE_FIELDSENTRY']._serialized_start=3501
-  _globals['_FAILURE_FIELDSENTRY']._serialized_end=3546
+  _globals['_MEETRESPONSE']._serialized_end=1127
+  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_start=1129
+  _globals['_GETACKNOWLEDGEDREQUEST']._serialized_end=1153
+  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_start=1155
+  _globals['_GETACKNOWLEDGEDRESPONSE']._serialized_end=1209
+  _globals['_LOGENTRY']._serialized_start=1211
+  _globals['_LOGENTRY']._serialized_end=1260
+  _globals['_COMMAND']._serialized_start=1263
+  _globals['_COMMAND']._serialized_end=2358
+  _globals['_MEMBERSHIP']._serialized_start=2361
+  _globals['_MEMBERSHIP']._serialized_end=2493
+  _globals['_MEMBERSHIP_NODE']._serialized_start=2436
+  _globals['_MEMBERSHIP_NODE']._serialized_end=2493
+  _globals['_MEMBERSHIPCHANGE']._serialized_start=2495
+  _globals['_MEMBERSHIPCHANGE']._serialized_end=2604
+  _globals['_ACCOUNT']._serialized_start=2606
+  _globals['_ACCOUNT']._serialized_end=2687
+  _globals['_CHANGEACCOUNT']._serialized_start=2689
+  _globals['_CHANGEACCOUNT']._serialized_end=2784
+  _globals['_AUDITSTATE']._serialized_start=2787
+  _globals['_AUDITSTATE']._serialized_end=2945
+  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_start=2871
+  _globals['_AUDITSTATE_CHAINSENTRY']._serialized_end=2945
+  _globals['_ADVANCECLOCK']._serialized_start=2947
+  _globals['_ADVANCECLOCK']._serialized_end=2961
+  _globals['_BUILDINDEX']._serialized_start=2963
+  _globals['_BUILDINDEX']._serialized_end=3046
+  _globals['_OUTCOME']._serialized_start=3049
+  _globals['_OUTCOME']._serialized_end=3455
+  _globals['_DONE']._serialized_start=3457
+  _globals['_DONE']._serialized_end=3463
+  _globals['_FAILURE']._serialized_start=3465
+  _globals['_FAILURE']._serialized_end=3586
+  _globals['_FAILURE_FIELDSENTRY']._serialized_start=3541
+  _globals['_FAILURE_FIELDSENTRY']._serialized_end=3586
 # @@protoc_insertion_point(module_scope)

@@ -90,6 +90,7 @@ class PeerHello(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     method: Global___PeerHello.Method.ValueType
     cluster_id: _builtins.str
+    """With METHOD_MEET: the name of the cluster, because a new cluster has no id yet."""
     from_node_id: _builtins.int
     from_address: _builtins.str
     """The caller's address. The receiver of Raft messages needs it to answer a new member whose addition it has not
@@ -329,20 +330,28 @@ class MeetResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HAS_MET_ALL_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     has_met_all: _builtins.bool
     """Whether the answering node has met all initial members. Then it may already rely on votes and acknowledgements of
     the calling node.
+    """
+    cluster_id: _builtins.str
+    """The id of the cluster if `has_met_all`. Otherwise the id that the node would accept; empty: it knows none yet.
+    Not set: version 0.2.0 or earlier, for which the name is the id.
     """
     def __init__(
         self,
         *,
         has_met_all: _builtins.bool = ...,
+        cluster_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id", "cluster_id", b"cluster_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_met_all", b"has_met_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id", "cluster_id", b"cluster_id", "has_met_all", b"has_met_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cluster_id: _TypeAlias = _typing.Literal["cluster_id"]  # noqa: Y015
+    _WhichOneofArgType__cluster_id: _TypeAlias = _typing.Literal["_cluster_id", b"_cluster_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_id) -> _WhichOneofReturnType__cluster_id | None: ...
 
 Global___MeetResponse: _TypeAlias = MeetResponse  # noqa: Y015
 

@@ -27,7 +27,7 @@ from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import retention_pb2 as quiesce_dot_v1_dot_retention__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/snapshot.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\x1a\x1aquiesce/v1/retention.proto\"Z\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xff\x02\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\"m\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"Q\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"[\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"\x99\x01\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"%\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\x9c\x05\n\tSnapshots\x12Q\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x04\xc8\xa5\x19\x06\x12H\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x04\xc8\xa5\x19\x06\x12O\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12R\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x04\xc8\xa5\x19\x08\x30\x01\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12T\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x04\xc8\xa5\x19\x06\x42\x33\n\nquiesce.v1B\rSnapshotProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/snapshot.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\x1a\x1aquiesce/v1/retention.proto\"Z\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x95\x03\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\x12\x14\n\x0c\x63luster_name\x18# \x01(\t\"m\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"Q\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"[\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"\x99\x01\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\"?\n\x18\x43onfirmNewHistoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"S\n\x18HandOverSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"b\n\x0eOtherSnapshots\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x13\n\x0b\x63luster_ids\x18\x02 \x03(\t\x12\x1a\n\x12newest_snapshot_id\x18\x03 \x01(\t\x12\x10\n\x08policies\x18\x04 \x03(\t\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"%\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\xcd\x06\n\tSnapshots\x12Q\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x04\xc8\xa5\x19\x06\x12H\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x04\xc8\xa5\x19\x06\x12O\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12R\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x04\xc8\xa5\x19\x08\x30\x01\x12[\n\x11\x43onfirmNewHistory\x12$.quiesce.v1.ConfirmNewHistoryRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12R\n\x08HandOver\x12$.quiesce.v1.HandOverSnapshotsRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12T\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x04\xc8\xa5\x19\x06\x42\x33\n\nquiesce.v1B\rSnapshotProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,6 +43,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTS'].methods_by_name['Verify']._serialized_options = b'\310\245\031\007'
   _globals['_SNAPSHOTS'].methods_by_name['Restore']._loaded_options = None
   _globals['_SNAPSHOTS'].methods_by_name['Restore']._serialized_options = b'\310\245\031\010'
+  _globals['_SNAPSHOTS'].methods_by_name['ConfirmNewHistory']._loaded_options = None
+  _globals['_SNAPSHOTS'].methods_by_name['ConfirmNewHistory']._serialized_options = b'\310\245\031\t'
+  _globals['_SNAPSHOTS'].methods_by_name['HandOver']._loaded_options = None
+  _globals['_SNAPSHOTS'].methods_by_name['HandOver']._serialized_options = b'\310\245\031\t'
   _globals['_SNAPSHOTS'].methods_by_name['Delete']._loaded_options = None
   _globals['_SNAPSHOTS'].methods_by_name['Delete']._serialized_options = b'\310\245\031\t'
   _globals['_SNAPSHOTS'].methods_by_name['Pin']._loaded_options = None
@@ -56,33 +60,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=209
   _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=305
   _globals['_SNAPSHOTSUMMARY']._serialized_start=308
-  _globals['_SNAPSHOTSUMMARY']._serialized_end=691
-  _globals['_GETSNAPSHOTREQUEST']._serialized_start=693
-  _globals['_GETSNAPSHOTREQUEST']._serialized_end=802
-  _globals['_SNAPSHOTDETAILS']._serialized_start=804
-  _globals['_SNAPSHOTDETAILS']._serialized_end=885
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=887
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=951
-  _globals['_VERIFYPROGRESS']._serialized_start=953
-  _globals['_VERIFYPROGRESS']._serialized_end=1044
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=1047
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=1200
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=1202
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=1281
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=1283
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=1328
-  _globals['_PINSNAPSHOTREQUEST']._serialized_start=1330
-  _globals['_PINSNAPSHOTREQUEST']._serialized_end=1419
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=1421
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=1463
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=1465
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=1528
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=1530
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=1567
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=1569
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=1634
-  _globals['_SNAPSHOTEXPLANATION']._serialized_start=1636
-  _globals['_SNAPSHOTEXPLANATION']._serialized_end=1722
-  _globals['_SNAPSHOTS']._serialized_start=1725
-  _globals['_SNAPSHOTS']._serialized_end=2393
+  _globals['_SNAPSHOTSUMMARY']._serialized_end=713
+  _globals['_GETSNAPSHOTREQUEST']._serialized_start=715
+  _globals['_GETSNAPSHOTREQUEST']._serialized_end=824
+  _globals['_SNAPSHOTDETAILS']._serialized_start=826
+  _globals['_SNAPSHOTDETAILS']._serialized_end=907
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=909
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=973
+  _globals['_VERIFYPROGRESS']._serialized_start=975
+  _globals['_VERIFYPROGRESS']._serialized_end=1066
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=1069
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=1222
+  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_start=1224
+  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_end=1287
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_start=1289
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_end=1372
+  _globals['_OTHERSNAPSHOTS']._serialized_start=1374
+  _globals['_OTHERSNAPSHOTS']._serialized_end=1472
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=1474
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=1553
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=1555
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=1600
+  _globals['_PINSNAPSHOTREQUEST']._serialized_start=1602
+  _globals['_PINSNAPSHOTREQUEST']._serialized_end=1691
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=1693
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=1735
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=1737
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=1800
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=1802
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=1839
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=1841
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=1906
+  _globals['_SNAPSHOTEXPLANATION']._serialized_start=1908
+  _globals['_SNAPSHOTEXPLANATION']._serialized_end=1994
+  _globals['_SNAPSHOTS']._serialized_start=1997
+  _globals['_SNAPSHOTS']._serialized_end=2842
 # @@protoc_insertion_point(module_scope)

@@ -93,6 +93,7 @@ class SnapshotSummary(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     PINNED_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     content_id: _builtins.str
     """Depends on the records alone. Snapshots with the same content have the same id."""
@@ -119,6 +120,8 @@ class SnapshotSummary(_message.Message):
     """Why the snapshot is pinned. Retention never deletes a pinned snapshot. Empty: not pinned."""
     damage: _builtins.str
     """Why the manifest cannot be read. Then only `id` is set, and the snapshot cannot be restored."""
+    cluster_name: _builtins.str
+    """The name of the cluster `cluster_id`."""
     @_builtins.property
     def log_position(self) -> _node_pb2.CheckpointPosition: ...
     @_builtins.property
@@ -144,10 +147,11 @@ class SnapshotSummary(_message.Message):
         policy: _builtins.str = ...,
         pinned: _builtins.str = ...,
         damage: _builtins.str = ...,
+        cluster_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -165,8 +169,8 @@ class GetSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     """`latest`: the newest snapshot that contains all databases of a cluster."""
     cluster_id: _builtins.str
-    """The cluster of the snapshot, or the start of its id. Required with `latest` if the repository has snapshots of
-    several clusters. For other requests, use the id in the answer.
+    """The name of the snapshot's cluster, its id, or the start of its id. Required with `latest` if the repository has
+    snapshots of several histories. For other requests, use the id in the answer.
     """
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
@@ -291,6 +295,90 @@ class RestoreSnapshotRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreSnapshotRequest: _TypeAlias = RestoreSnapshotRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmNewHistoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    dry_run: _builtins.bool
+    """Only return the snapshots."""
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmNewHistoryRequest: _TypeAlias = ConfirmNewHistoryRequest  # noqa: Y015
+
+@_typing.final
+class HandOverSnapshotsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    cluster_id: _builtins.str
+    """The other cluster, as in GetSnapshotRequest."""
+    dry_run: _builtins.bool
+    """Only return the snapshots."""
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "dry_run", b"dry_run", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverSnapshotsRequest: _TypeAlias = HandOverSnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class OtherSnapshots(_message.Message):
+    """The snapshots of other histories that a request is about."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    CLUSTER_IDS_FIELD_NUMBER: _builtins.int
+    NEWEST_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    POLICIES_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    newest_snapshot_id: _builtins.str
+    @_builtins.property
+    def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The policies that made them."""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        cluster_ids: _abc.Iterable[_builtins.str] | None = ...,
+        newest_snapshot_id: _builtins.str = ...,
+        policies: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_ids", b"cluster_ids", "count", b"count", "newest_snapshot_id", b"newest_snapshot_id", "policies", b"policies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OtherSnapshots: _TypeAlias = OtherSnapshots  # noqa: Y015
 
 @_typing.final
 class DeleteSnapshotRequest(_message.Message):

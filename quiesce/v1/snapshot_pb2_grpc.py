@@ -62,6 +62,16 @@ class SnapshotsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
                 _registered_method=True)
+        self.ConfirmNewHistory = channel.unary_unary(
+                '/quiesce.v1.Snapshots/ConfirmNewHistory',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
+                _registered_method=True)
+        self.HandOver = channel.unary_unary(
+                '/quiesce.v1.Snapshots/HandOver',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.HandOverSnapshotsRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
+                _registered_method=True)
         self.Delete = channel.unary_unary(
                 '/quiesce.v1.Snapshots/Delete',
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.DeleteSnapshotRequest.SerializeToString,
@@ -122,6 +132,22 @@ class SnapshotsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmNewHistory(self, request, context):
+        """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
+        repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def HandOver(self, request, context):
+        """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
+        another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Delete(self, request, context):
         """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
         `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
@@ -173,6 +199,16 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.SerializeToString,
+            ),
+            'ConfirmNewHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmNewHistory,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.SerializeToString,
+            ),
+            'HandOver': grpc.unary_unary_rpc_method_handler(
+                    servicer.HandOver,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.HandOverSnapshotsRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.SerializeToString,
             ),
             'Delete': grpc.unary_unary_rpc_method_handler(
                     servicer.Delete,
@@ -310,6 +346,60 @@ class Snapshots:
             '/quiesce.v1.Snapshots/Restore',
             quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmNewHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Snapshots/ConfirmNewHistory',
+            quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.SerializeToString,
+            quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOver(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Snapshots/HandOver',
+            quiesce_dot_v1_dot_snapshot__pb2.HandOverSnapshotsRequest.SerializeToString,
+            quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,14 @@ class SnapshotsStub:
     """Reads and checks every object of a snapshot."""
     Restore: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    ConfirmNewHistory: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]
+    """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
+    repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+    """
+    HandOver: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]
+    """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
+    another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+    """
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
     """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
     `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
@@ -80,6 +88,14 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Reads and checks every object of a snapshot."""
     Restore: _aio.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    ConfirmNewHistory: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
+    """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
+    repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+    """
+    HandOver: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
+    """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
+    another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+    """
     Delete: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
     """Deletes one snapshot. A pinned snapshot is refused. The last complete snapshot of a cluster or of a policy needs
     `force` and RIGHT_PURGE. So does a snapshot that cannot be read, or has disappeared.
@@ -132,6 +148,26 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
         """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+
+    @_abc_1.abstractmethod
+    def ConfirmNewHistory(
+        self,
+        request: _snapshot_pb2.ConfirmNewHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshot_pb2.OtherSnapshots, _abc.Awaitable[_snapshot_pb2.OtherSnapshots]]:
+        """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
+        repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
+        """
+
+    @_abc_1.abstractmethod
+    def HandOver(
+        self,
+        request: _snapshot_pb2.HandOverSnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshot_pb2.OtherSnapshots, _abc.Awaitable[_snapshot_pb2.OtherSnapshots]]:
+        """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
+        another cluster until now. If one of them is outside this cluster's history, the caller also needs RIGHT_PURGE.
+        """
 
     @_abc_1.abstractmethod
     def Delete(

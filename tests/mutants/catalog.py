@@ -886,7 +886,7 @@ self._seen = newest_list(repository.objects).number + 1
         "new-snapshots-may-disappear-unnoticed",
         breaks="repositories: a snapshot that disappears soon after `quiesce backup` is not reported",
         kill="pytest tests/scenarios/test_retention.py -k rules",
-        where="coordinator.daemon:serve",
+        where="coordinator.daemon:_serve_cluster",
         changes={"jobs.on_ended.append(missing.wake)": "pass"},
     ),
     Mutant(
@@ -1077,6 +1077,42 @@ self._seen = newest_list(repository.objects).number + 1
         kill="pytest tests/unit/quiesce/cli/test_contexts.py -k from_its_start",
         where="quiesce.rpc.tls:keep_credentials",
         changes={"_own = credentials_for(addresses)": "pass"},
+    ),
+    # Names, ids and histories.
+    Mutant(
+        "initial-members-do-not-compare-ids",
+        breaks="the members of a new cluster get different ids",
+        kill="pytest tests/unit/nodes/raft/test_meeting.py",
+        where="nodes.membership.new_cluster:Meeting.missing",
+        changes={"self._named.get(node) != self._cluster_id": "node not in self._named"},
+    ),
+    Mutant(
+        "an-earlier-installation-gets-the-new-id",
+        breaks="a directory of an earlier installation takes part in the new cluster",
+        kill="pytest tests/unit/nodes/raft/test_meeting.py -k earlier_installation",
+        where="nodes.membership.new_cluster:Meeting.hear",
+        changes={"member in self._record.answered and was_named": "member in self._record.answered"},
+    ),
+    Mutant(
+        "backups-ignore-other-histories",
+        breaks="an empty cluster backs up in the place of the lost one",
+        kill="pytest tests/unit/coordinator/backup/test_histories.py -k refused_job",
+        where="coordinator.backup.runner:BackupRunner._carry_out",
+        changes={"await self._histories.check(repository)": "pass"},
+    ),
+    Mutant(
+        "a-log-that-was-set-back-is-trusted-later",
+        breaks="retention deletes the snapshots with the writes that a cluster has lost",
+        kill="pytest tests/unit/coordinator/backup/test_histories.py -k stop_a_backup",
+        where="coordinator.backup.histories:OwnLog.lacks",
+        changes={"job_id not in self.job_ids": "False"},
+    ),
+    Mutant(
+        "latest-crosses-a-fork",
+        breaks="`latest` restores a copy although the original cluster has continued",
+        kill="pytest tests/unit/quiesce/snapshot/test_history.py",
+        where="quiesce.snapshot.history:Lineage.includes",
+        changes={"manifest.log_position.index <= ancestor.index": "True"},
     ),
     # The command.
     Mutant(

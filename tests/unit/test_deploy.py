@@ -160,7 +160,7 @@ def test_it_follows_the_schema_of_the_compose_specification(project_root: Path) 
 def test_there_are_three_nodes_of_one_cluster_and_two_coordinators(compose: dict[str, Any]) -> None:
     configs = [node_of(compose, name) for name in NODES]
     assert [config.node_id for config in configs] == [1, 2, 3]
-    assert len({(config.cluster_id, tuple(config.members.items())) for config in configs}) == 1
+    assert len({(config.cluster_name, tuple(config.members.items())) for config in configs}) == 1
     for name, config in zip(NODES, configs, strict=True):
         # The name of a service is its host name.
         assert config.advertise == config.members[config.node_id] == f"{name}:{config.listen.rpartition(':')[2]}"

@@ -142,7 +142,7 @@ def test_the_first_pods_make_a_cluster(
     assert words[:2] == ["quiesce", "node"]
     _, variables = process("StatefulSet", FACTS)
     config = node_config(parsed(node, words[2:], variables))
-    assert (config.node_id, config.members, config.cluster_id) == (3, NODES, "shop")
+    assert (config.node_id, config.members, config.cluster_name) == (3, NODES, "shop")
     assert config.data == tmp_path / "node-3"
 
 

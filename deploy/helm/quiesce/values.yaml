@@ -11,7 +11,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
 
-# A name for the new cluster. Do not change it later.
+# The name of the cluster. Do not change it later. Each installation and each restore gets a random id beside it.
 clusterId: shop
 # The repository for backups, and the Secret with its credentials: see docs/guide/repositories.md.
 repository: s3://backups/shop

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from quiesce.cli.commands.snapshots import cluster_id_option, look_up
+from quiesce.cli.commands.snapshots import look_up
 from quiesce.cli.completion import complete_policies, complete_snapshots
-from quiesce.cli.options import NAMED_REPOSITORY, TIMEOUT_S, ChangingCommand, coordinator_option
+from quiesce.cli.options import NAMED_REPOSITORY, TIMEOUT_S, ChangingCommand, cluster_id_option, coordinator_option
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.texts import properties, show_restore
 from quiesce.client import BlockingDrills

@@ -14,7 +14,14 @@ from typing import IO, Any
 import click
 
 from quiesce.cli.completion import complete_databases, complete_files
-from quiesce.cli.options import LONG_TIMEOUT_S, REPOSITORY, RareOption, cluster_option, without_address
+from quiesce.cli.options import (
+    LONG_TIMEOUT_S,
+    REPOSITORY,
+    RareOption,
+    cluster_id_option,
+    cluster_option,
+    without_address,
+)
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.transfer_options import option_flags, with_flags
 from quiesce.client import AsyncClient
@@ -58,6 +65,7 @@ _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
     metavar="ADDRESS",
     help="Repository of the snapshot. No cluster is needed.",
 )
+@cluster_id_option
 @cluster_option
 @pass_output
 def command(
@@ -70,6 +78,7 @@ def command(
     plain: bool,
     snapshot: str | None,
     repository: str | None,
+    cluster_id: str,
     **given: Any,
 ) -> None:
     """Export a database in OrientDB's export format.
@@ -81,6 +90,8 @@ def command(
     """
     if (snapshot is None) is not (repository is None):
         raise click.UsageError("--snapshot and --repository belong together.")
+    if cluster_id and snapshot is None:
+        raise click.UsageError("--cluster-id needs --snapshot.")
     options = chosen_options(**given)
     target: Path | int = export_path(file, name, gzip=not plain)
     if file == "-":
@@ -96,7 +107,7 @@ def command(
         shown = ExportShown(output, stack, file or str(target), options)
 
         async def export() -> ExportReport:
-            async with _source(cluster, snapshot, repository) as source:
+            async with _source(cluster, snapshot, repository, cluster_id) as source:
                 return await export_database(
                     source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=shown
                 )
@@ -107,14 +118,16 @@ def command(
 
 
 @asynccontextmanager
-async def _source(cluster: str, snapshot: str | None, repository: str | None) -> AsyncIterator[ExportClient]:
+async def _source(
+    cluster: str, snapshot: str | None, repository: str | None, cluster_id: str
+) -> AsyncIterator[ExportClient]:
     """Return what the export reads: the cluster, or a snapshot, which is not removed meanwhile."""
     if snapshot is None or repository is None:
         async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S) as client:
             yield client
         return
     opened = open_repository(repository)
-    manifest = opened.find(snapshot)
+    manifest = opened.find(snapshot, cluster_id)
     with held(opened, manifest.snapshot_id, "it is being exported", unprotected=lambda _: None):
         yield SnapshotContents(opened, manifest)
 

@@ -47,7 +47,7 @@ def list_nodes(output: Output, cluster: str) -> None:
     LAG is the number of log entries that a node has not applied yet.
     """
     with Client(cluster, timeout_s=TIMEOUT_S) as client:
-        statuses, removed = client.admin.statuses(), list(client.admin.members().removed_node_ids)
+        statuses, listed = client.admin.statuses(), client.admin.members()
     answers = [status for _, status in statuses if isinstance(status, NodeStatus)]
     commit = max((status.commit_index for status in answers), default=0)
     facts = [_facts(member, status, commit) for member, status in statuses]
@@ -56,7 +56,14 @@ def list_nodes(output: Output, cluster: str) -> None:
     wide = ["log", "free disk"]
     leases = {status.lease.epoch: status.lease for status in answers if status.HasField("lease")}
     level, supported = cluster_level(statuses)
-    found = {"cluster_id": client.cluster_id, "nodes": facts, "removed": removed, "level": level.level}
+    found = {
+        "cluster_id": listed.cluster_id,
+        "cluster_name": listed.cluster_name or listed.cluster_id,
+        "ancestors": [ancestor.cluster_id for ancestor in listed.ancestors],
+        "nodes": facts,
+        "removed": list(listed.removed_node_ids),
+        "level": level.level,
+    }
     output.table(columns, rows, found, wide=wide)
     if not output.json:
         if why := why_held_back(level, supported, (member.node_id for member, _ in statuses)):

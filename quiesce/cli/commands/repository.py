@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from quiesce.cli.options import REPOSITORY, SIZE, ParsedValue, yes_option
+from quiesce.cli.options import REPOSITORY, SIZE, ParsedValue, cluster_id_option, yes_option
 from quiesce.cli.output import Output, pass_output
 from quiesce.cli.texts import properties
-from quiesce.errors import InvalidRequest, RepositoryUnusable
+from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot
 from quiesce.repository import keys as repository_keys
 from quiesce.repository import open_repository
 from quiesce.repository.checking import ObjectDamage, check_repository, repair_repository
@@ -20,6 +20,7 @@ from quiesce.repository.encrypted import EncryptedStore
 from quiesce.repository.repository import MAX_LOCK_DAYS
 from quiesce.repository.storage import KEYS
 from quiesce.repository.summary import read_statistics
+from quiesce.snapshot.history import select_cluster
 from quiesce.text import amount, clock_ms, size_text
 from quiesce.throttle import Throttle
 
@@ -210,8 +211,9 @@ def repair(output: Output, repository: str, source: str | None, read_data: float
 @click.argument("target", type=REPOSITORY)
 @click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Copy only this snapshot, or `latest`.")
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
+@cluster_id_option
 @pass_output
-def copy(output: Output, repository: str, target: str, snapshot_id: str, rate_limit: int) -> None:
+def copy(output: Output, repository: str, target: str, snapshot_id: str, cluster_id: str, rate_limit: int) -> None:
     """Copy snapshots to another repository.
 
     $ quiesce repository copy /mnt/backups s3://backups/shop
@@ -220,7 +222,10 @@ def copy(output: Output, repository: str, target: str, snapshot_id: str, rate_li
     one key in each line.
     """
     source, destination = open_repository(repository), open_repository(target, create=True)
-    manifests = [source.find(snapshot_id)] if snapshot_id else source.list_snapshots()
+    if snapshot_id:
+        manifests = [source.find(snapshot_id, cluster_id)]
+    elif not (manifests := select_cluster(source.list_snapshots(), cluster_id)) and cluster_id:
+        raise UnknownSnapshot(snapshot_id=f"of cluster {cluster_id}", repository=source.location)
     copied, limit = list[str](), Throttle(rate_limit)
     for manifest in manifests:
         with output.progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar:

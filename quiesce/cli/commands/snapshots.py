@@ -16,6 +16,7 @@ from quiesce.cli.options import (
     ChangingCommand,
     Decorated,
     as_of_option,
+    cluster_id_option,
     coordinator_option,
     without_address,
     yes_option,
@@ -24,7 +25,7 @@ from quiesce.cli.output import Output, ProgressDisplay, pass_output
 from quiesce.cli.texts import confirmed_text, drained_text, impact_lines, properties, summary_lines, user_name
 from quiesce.client import BlockingRetention, BlockingSnapshots
 from quiesce.errors import DamagedObject, UnknownSnapshot
-from quiesce.facts import summary_facts
+from quiesce.facts import fields, summary_facts
 from quiesce.paths import is_repository_name, past_repository
 from quiesce.repository import Repository, VerifyStep, open_repository, storage, verify_snapshot
 from quiesce.repository.garbage import GRACE_MS, Collected, collect
@@ -34,7 +35,7 @@ from quiesce.snapshot.manifest import LATEST, Manifest
 from quiesce.snapshot.omissions import omissions
 from quiesce.text import ago_text, amount, clock_ms, one_line, rfc3339, size_text, time_text
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshot_pb2 import OtherSnapshots, SnapshotSummary
 
 # The number of databases that a table names for each snapshot.
 _NAMED = 3
@@ -68,12 +69,6 @@ def _is_address(repository: str) -> bool:
 def opened(repository: str) -> Repository | None:
     """Open a repository that was given by its address. Return None if the coordinator accesses it."""
     return open_repository(repository) if _is_address(repository) else None
-
-
-def cluster_id_option(function: Decorated) -> Decorated:
-    """Add `--cluster-id`, passed as `cluster_id: str`."""
-    text = "Id of the snapshot's cluster, or its beginning. Needed for `latest` if clusters share a repository."
-    return click.option("--cluster-id", default="", metavar="ID", help=text)(function)
 
 
 def look_up(coordinator: str, snapshot_id: str, cluster_id: str, repository: str = "") -> str:
@@ -439,6 +434,73 @@ def _pruned(retention: BlockingRetention, policies: tuple[str, ...]) -> str:
     )
 
 
+_coordinator_repository = click.option(
+    "--repository", default="", metavar="NAME", help="Another repository of the coordinator."
+)
+
+
+@command.command(name="new-history", cls=ChangingCommand)
+@_coordinator_repository
+@yes_option
+@coordinator_option
+@pass_output
+def new_history(output: Output, repository: str, coordinator: str) -> None:
+    """Confirm a new beginning, so that backups continue.
+
+    $ quiesce snapshots new-history
+
+    Backups are refused if the repository has snapshots of this cluster's name from another history. That happens after
+    a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
+    They stay in the repository, and retention does not delete them.
+    """
+    with BlockingSnapshots(coordinator) as snapshots:
+
+        def describe() -> str:
+            others = snapshots.confirm_new_history(repository=repository, dry_run=True)
+            return f"This cluster continues without the data of {_others_text(others)}." if others.count else ""
+
+        output.confirm(describe)
+        others = snapshots.confirm_new_history(repository=repository)
+    text = f"New history confirmed. The repository keeps {_others_text(others)}."
+    output.result(_others_facts(others), text if others.count else "Nothing to confirm: no snapshot is in conflict.")
+
+
+@command.command(name="hand-over", cls=ChangingCommand)
+@click.option("--cluster-id", required=True, metavar="ID", help="Id of the other cluster, or its beginning.")
+@_coordinator_repository
+@yes_option
+@coordinator_option
+@pass_output
+def hand_over(output: Output, cluster_id: str, repository: str, coordinator: str) -> None:
+    """Let retention delete the snapshots of another cluster.
+
+    $ quiesce snapshots hand-over --cluster-id 5cc2e3e0
+
+    Each policy then treats the snapshots of the other cluster's policy with the same name as its own, in all its
+    repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
+    cluster never had, you need the right `purge`.
+    """
+    with BlockingSnapshots(coordinator) as snapshots:
+
+        def describe() -> str:
+            others = snapshots.hand_over(cluster_id, repository=repository, dry_run=True)
+            return f"The policies of this cluster may then delete {_others_text(others)}."
+
+        output.confirm(describe)
+        others = snapshots.hand_over(cluster_id, repository=repository)
+    plans = "".join(f"\nSee the plan: quiesce snapshots prune --policy {name} --dry-run" for name in others.policies)
+    output.result(_others_facts(others), f"Handed over: {_others_text(others)}.{plans}")
+
+
+def _others_text(others: OtherSnapshots) -> str:
+    cluster_ids = ", ".join(others.cluster_ids)
+    return f"{amount(others.count, 'snapshots')} of cluster {cluster_ids} (the newest is {others.newest_snapshot_id})"
+
+
+def _others_facts(others: OtherSnapshots) -> dict[str, Any]:
+    return fields(others, "count", "cluster_ids", "newest_snapshot_id", "policies")
+
+
 @command.command(name="collect", cls=ChangingCommand)
 @click.option(
     "--grace",
@@ -449,7 +511,7 @@ def _pruned(retention: BlockingRetention, policies: tuple[str, ...]) -> str:
 @source_options
 @pass_output
 def collect_command(output: Output, grace: int | None, dry_run: bool, repository: str, coordinator: str) -> None:
-    """Delete objects that no snapshot has used during the grace period.
+    """Delete objects that were unused during the grace period.
 
     $ quiesce snapshots collect --dry-run
     """

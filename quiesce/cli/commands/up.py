@@ -17,7 +17,6 @@ import os
 import secrets
 import signal
 import sys
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -215,12 +214,15 @@ async def _greet(
 ) -> None:
     try:
         leader = await wait_ready(layout)
-        access = await _make_context(layout, certificates)
+        async with AsyncClient(list(layout.members.values()), timeout_s=READY_WITHIN_S, name="quiesce up") as client:
+            cluster_id = (await client.admin.members()).cluster_id
+        access = await _make_context(layout, cluster_id, certificates)
     except BaseException:
         processes.stop()
         raise
     facts = {
-        "cluster_id": layout.cluster_id,
+        "cluster_id": cluster_id,
+        "cluster_name": layout.cluster_name,
         "members": {str(node_id): address for node_id, address in layout.members.items()},
         "coordinator": layout.coordinator,
         "repository": layout.repository,
@@ -233,7 +235,7 @@ async def _greet(
     output.result(facts, _welcome(layout, leader, access, new=new))
 
 
-async def _make_context(layout: ClusterFile, certificates: Path | None) -> dict[str, str]:
+async def _make_context(layout: ClusterFile, cluster_id: str, certificates: Path | None) -> dict[str, str]:
     """Put the addresses, and the token of an administrator, into the user's context for this cluster.
 
     Return the name of the context. If the administrator is new, also return its name and password.
@@ -242,7 +244,7 @@ async def _make_context(layout: ClusterFile, certificates: Path | None) -> dict[
     name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
     before = contexts.contexts.get(name)
     made = {"context": name}
-    context = ClusterContext(nodes, layout.coordinator, layout.cluster_id)
+    context = ClusterContext(nodes, layout.coordinator, cluster_id)
     if certificates is not None:
         async with AsyncClient(nodes, timeout_s=READY_WITHIN_S, name="quiesce up") as client:
             known = {user.name: {token.id for token in user.tokens} for user in await client.users.list()}
@@ -261,7 +263,7 @@ async def _make_context(layout: ClusterFile, certificates: Path | None) -> dict[
 
 
 def _welcome(layout: ClusterFile, leader: int, access: dict[str, str], *, new: bool) -> str:
-    lines = ["", f"Cluster {layout.cluster_id} is ready. Node {leader} is the leader."]
+    lines = ["", f"Cluster {layout.cluster_name} is ready. Node {leader} is the leader."]
     lines += [f"  node {node_id}       {address}" for node_id, address in layout.members.items()]
     lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
     lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
@@ -294,10 +296,10 @@ LOCK_FILE = "up.lock"
 _OURS = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
 
 
-class ClusterFile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The contents of `cluster.json`."""
+class ClusterFile(msgspec.Struct, frozen=True, omit_defaults=True, rename={"cluster_name": "cluster_id"}):
+    """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
 
-    cluster_id: str
+    cluster_name: str
     members: dict[int, str]
     coordinator: str
     repository: str
@@ -310,10 +312,12 @@ class ClusterFile(msgspec.Struct, frozen=True, omit_defaults=True):
         return [*self.members.values(), self.coordinator]
 
 
-def new_layout(directory: Path, *, host: str, first_port: int, nodes: int, repository: str) -> ClusterFile:
+def new_layout(
+    directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
+) -> ClusterFile:
     """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it."""
     return ClusterFile(
-        cluster_id=uuid.uuid4().hex,
+        cluster_name=name or f"local-{secrets.token_hex(4)}",
         members={node_id: f"{host}:{first_port + node_id}" for node_id in range(1, nodes + 1)},
         coordinator=f"{host}:{first_port}",
         repository=repository or str(directory / "repository"),
@@ -450,7 +454,7 @@ def commands(
     for node_id, address in layout.members.items():
         name = f"node-{node_id}"
         where = ["--node-id", str(node_id), "--data", str(directory / name), "--listen", address]
-        cluster = ["--members", members, "--cluster-id", layout.cluster_id]
+        cluster = ["--members", members, "--cluster-id", layout.cluster_name]
         children[name] = [*quiesce, "node", *where, *cluster, *shared(name, node_id)]
     cluster_addresses = ",".join(layout.members.values())
     children[COORDINATOR] = [

@@ -11,13 +11,15 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequen
 from pathlib import Path
 from typing import Any
 
-from coordinator.backup.jobs import Jobs
+from coordinator.backup.histories import Histories
+from coordinator.backup.jobs import JOBS, KEPT, Jobs
 from coordinator.backup.model import JobTimeouts
 from coordinator.daemon import now
 from coordinator.leadership import Leadership, run_while_leading
 from coordinator.missing import MissingSnapshots
 from coordinator.repositories import BackgroundThreads, Repositories
 from coordinator.retention.keeper import Keeper
+from coordinator.runs import RunHistory
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.snapshots import SnapshotsService
 from quiesce import errors
@@ -279,6 +281,9 @@ class FakeCluster(FakeDocuments):
             for n in (1, 2, 3)
         ]
 
+    async def members(self) -> node_pb2.MemberList:
+        return node_pb2.MemberList(members=self._members(), leader_id=self.leader, cluster_id="fake")
+
     async def status(self, node: int | str, *, timeout_s: float | None = None) -> NodeStatus:
         self._called("status")
         if node in self.down:
@@ -437,6 +442,10 @@ def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
 
 
+def make_histories(cluster: FakeCluster) -> Histories:
+    return Histories(cluster, RunHistory(cluster, JOBS, kept=KEPT))
+
+
 def make_keeper(
     cluster: FakeCluster, repository: str, clock: Callable[[], int], cluster_clock: Callable[[], int] = lambda: 0
 ) -> Keeper:
@@ -448,6 +457,7 @@ def make_keeper(
     return Keeper(
         policies=PolicyStore(cluster),
         cluster_id=lambda: "fake",
+        decisions=make_histories(cluster).decisions,
         threads=BackgroundThreads(),
         clock=clock,
         cluster_clock=ask_nodes,
@@ -468,6 +478,7 @@ def make_snapshots_service(keeper: Keeper, repository: str, clock: Callable[[], 
         repositories=Repositories(keeper.threads),
         keeper=keeper,
         missing=MissingSnapshots(FakeCluster(), {"default": repository}, clock),
+        histories=make_histories(FakeCluster()),
         locate=lambda name: name or repository,
         clock=clock,
         connect=connect,

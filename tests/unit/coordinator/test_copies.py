@@ -24,7 +24,7 @@ from quiesce.repository import Repository, open_repository
 from quiesce.repository.keys import create_repository, generate_key
 from quiesce.repository.removal import remove_snapshot
 from quiesce.snapshot import Manifest, ManifestPosition, decode_manifest
-from tests.unit.coordinator.fakes import FakeCluster, draft
+from tests.unit.coordinator.fakes import FakeCluster, draft, make_histories
 from tests.waiting import until
 
 HOUR = 3_600_000
@@ -38,10 +38,12 @@ class Site:
         self.time_ms = START
         self.here, self.there = directory / "here", directory / "there"
         self.policies = PolicyStore(FakeCluster())
+        self.histories = make_histories(FakeCluster())
         names = {"default": str(self.here), "offsite": str(self.there)}
         self.copier = Copier(
             policies=self.policies,
             cluster_id=lambda: "fake",
+            histories=self.histories,
             clock=lambda: self.time_ms,
             locate=partial(locate, repositories=names),
         )
@@ -189,3 +191,12 @@ async def test_a_coordinator_that_no_longer_leads_stops_in_the_middle(
     monkeypatch.undo()
     assert (await site.policy()).copy_state("offsite").failures == 0
     assert len(await site.copy()) == 1
+
+
+async def test_a_copy_into_another_history_of_the_same_name_fails(site: Site) -> None:
+    there = open_repository(str(site.there), create=True)
+    lost = decode_manifest(draft(str(site.there), "lost", 2, 5))
+    there.publish_manifest(msgspec.structs.replace(lost, cluster_id="earlier", cluster_name="fake"))
+    await site.backup(10)
+    assert await site.copy() == ["lost"]
+    assert "snapshots new-history" in (await site.policy()).copy_state("offsite").last_error

@@ -26,7 +26,9 @@ def test_defaults():
 
 
 def test_every_key_is_a_field_and_is_documented():
-    assert [key.name for key in KEYS] == [field.name for field in fields(NodeConfig)]
+    assert [key.name.replace("cluster_id", "cluster_name") for key in KEYS] == [
+        field.name for field in fields(NodeConfig)
+    ]
     guide = (ROOT / "docs" / "guide" / "node.md").read_text()
     for key in KEYS:
         assert f"| `{key.name}` |" in guide

@@ -62,7 +62,8 @@ def test_a_new_node_must_be_told_everything(data, missing):
     ("change", "words"),
     [
         ({"node_id": 3}, "node_id"),
-        ({"cluster_id": "y"}, "cluster_id"),
+        ({"cluster_id": "y"}, "has not started yet"),
+        ({"cluster_id": "y", "members": "1=d:1,2=b:2,3=c:3"}, "other addresses"),
     ],
 )
 def test_a_directory_stays_who_it_is(data, change, words):
@@ -70,6 +71,18 @@ def test_a_directory_stays_who_it_is(data, change, words):
     with pytest.raises(InvalidConfiguration, match=words):
         confirm_identity(config(data, **change), data, found)
     assert read_identity(data.path) == found
+
+
+def test_the_id_is_random_and_the_configuration_gives_the_name(data):
+    identity = bootstrap(config(data, members="2=b:2"), data)
+    assert identity.cluster_name == "x"
+    assert len(identity.cluster_id) == 32
+
+
+@pytest.mark.parametrize("name", ["x", "quiesce-compose", None])
+def test_a_node_starts_again_whatever_name_is_configured(data, name):
+    identity = bootstrap(config(data, members="2=b:2"), data)
+    assert confirm_identity(config(data, cluster_id=name), data, identity) == identity
 
 
 def test_what_the_configuration_says_of_the_members_is_for_later(data):

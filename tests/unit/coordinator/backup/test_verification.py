@@ -39,7 +39,7 @@ from quiesce.records import RID
 from quiesce.repository import open_repository
 from quiesce.snapshot import decode_manifest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
-from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, new_repository
+from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 
@@ -257,6 +257,7 @@ async def test_a_snapshot_comes_with_what_the_others_hold(cluster: FakeCluster, 
         [],
         StoredDocument(RID(0, 0), 1, job),
         history=RunHistory(cluster, JOBS, kept=1),
+        histories=make_histories(cluster),
         nodes=cluster,
         repositories=snapshots,
         clock=lambda: Moment(0, 0),

@@ -226,7 +226,7 @@ def test_a_whole_cluster(repository: Repository, tmp_path: Path) -> None:
         identity = read_identity(data)
         assert identity is not None
         assert (identity.node_id, identity.cluster_id, dict(identity.members)) == (
-            node_id, layout.cluster_id, dict(layout.members),
+            node_id, read_identity(directory / "node-1").cluster_id, dict(layout.members),
         )  # fmt: skip
         assert contents(data) == expected(world())
         assert names(data) == ["identity.json", "raft", "store"]

@@ -13,6 +13,8 @@ from nodes.offline.salvage import salvage as salvage_function
 from nodes.raft.recovery import recover_log
 from nodes.state import ReplicatedState
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed, FileUnusable
+from quiesce.snapshot.history import Lineage
+from quiesce.snapshot.manifest import Ancestor
 from quiesce.v1 import peer_pb2, record_pb2
 from tests.unit.nodes.offline.directories import MEMBERS, lost_node, tree
 from tests.unit.nodes.state.entries import (
@@ -44,7 +46,7 @@ def old(tmp_path: Path) -> Path:
 
 
 def made(old: Path, new: Path) -> ReplicatedState:
-    salvage(read_survivor(old), new, cluster_id="new", node_id=7, address=ADDRESS)
+    salvage(read_survivor(old), new, cluster_name="new", node_id=7, address=ADDRESS)
     return ReplicatedState(new, 7)
 
 
@@ -74,7 +76,10 @@ def test_all_of_the_log_is_kept_and_counters_are_past_the_old_ones(old: Path, tm
     log = recover_log(tmp_path / "new" / "raft")
     assert (log.last.index, log.last.term) == (1_000_000_011, 4)
     assert (log.log.state.voters, log.log.state.learners) == ((7,), ())
-    assert read_identity(tmp_path / "new") == Identity(7, "new", {7: ADDRESS})
+    identity = read_identity(tmp_path / "new")
+    lineage = Lineage(identity.cluster_id, "new", (Ancestor("old", read_survivor(tmp_path / "old").last.index),))
+    assert identity == Identity.of(7, lineage, {7: ADDRESS})
+    assert identity.cluster_id not in ("old", "new")
     assert tree(old) == before
 
 
@@ -154,13 +159,13 @@ def test_a_crash_leaves_no_node_and_the_next_run_begins_anew(
         begun = DataDirectory.begin
         patched.setattr(DataDirectory, "begin", _first_only(begun))
         with pytest.raises(PowerLoss):
-            salvage_function(read_survivor(old), tmp_path / "new", cluster_id="x", node_id=1, address=ADDRESS)
+            salvage_function(read_survivor(old), tmp_path / "new", cluster_name="x", node_id=1, address=ADDRESS)
     if not (step == "write_identity" and after):
         assert read_identity(tmp_path / "new") is None
     assert tree(old) == before
     state = made(old, tmp_path / "new")
     assert names_in(state) == ["a", "b", "c", "d"]
-    assert read_identity(tmp_path / "new") == Identity(7, "new", {7: ADDRESS})
+    assert read_identity(tmp_path / "new").cluster_name == "new"
 
 
 def _first_only(begin):

@@ -69,7 +69,7 @@ def test_json_lines(old: Path, tmp_path: Path) -> None:
     wanted = ("--cluster-id", "rest", "--node-id", 9, "--address", "10.0.0.1:7101")
     done = run(old, "--data", tmp_path / "new", "--yes", *wanted, json_lines=True)
     result = json.loads(done.output.splitlines()[-1])
-    assert (result["type"], result["cluster_id"], result["node_id"], result["address"]) == (
+    assert (result["type"], result["cluster_name"], result["node_id"], result["address"]) == (
         "result", "rest", 9, "10.0.0.1:7101",
     )  # fmt: skip
     assert result["salvaged"]["uncertain_commands"] == 1
@@ -86,7 +86,6 @@ def test_nobody_is_asked_where_nobody_sits(old: Path, tmp_path: Path) -> None:
     [
         ([], "--dry-run"),
         (["--data", "x", "--dry-run"], "--dry-run"),
-        (["--data", "x", "--yes", "--cluster-id", "old"], "is the id of the old cluster"),
         (["--data", "x", "--yes", "--cluster-id", "a b"], "letters"),
         (["--data", "x", "--yes", "--address", "nowhere"], "host:port"),
         (["--data", "x", "--yes", "--address", "here:0"], "port 0"),

@@ -15,6 +15,7 @@ from nodes.service.serving import Voter
 from nodes.state import membership
 from nodes.store.metadata import StoreState
 from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
+from quiesce.snapshot.history import Lineage
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 
@@ -38,7 +39,7 @@ class Leader:
         self.heard: Callable[[], set[int]] = set
         status = SimpleNamespace(tick=1, leader_id=LEADER, last_index=9)
         self.members = ClusterMembers(
-            node_id=LEADER, cluster_id="c", backup_priority=0, nobackup=False,
+            node_id=LEADER, lineage=Lineage("c", "shop"), backup_priority=0, nobackup=False,
             consensus=SimpleNamespace(
                 status=lambda: status, addresses=dict, members=dict,
                 propose=self._propose, transfer_leadership=self._hand_over,

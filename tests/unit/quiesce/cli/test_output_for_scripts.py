@@ -16,7 +16,7 @@ from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from tests.unit.quiesce.cli.test_widths import JOB, POLICY, Answers, snapshot
 
 SNAPSHOT = {
-    "id", "content_id", "cluster_id", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",
+    "id", "content_id", "cluster_id", "cluster_name", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",
     "pages_uploaded", "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "verified",
     "policy", "pinned", "damage", "log_position",
 }  # fmt: skip

@@ -125,7 +125,7 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     repository.publish_manifest(late)
     assert repository.find("latest") == late
     other, _ = take(store, repository, "other", cluster_id="abc2")
-    with pytest.raises(SeveralClusters, match=r"abc1 \(newest snapshot partial\), abc2 \(newest snapshot other\)"):
+    with pytest.raises(SeveralClusters, match=r"--cluster-id abc1 .*, or --cluster-id abc2 .* snapshot other\)"):
         repository.find("latest")
     with pytest.raises(SeveralClusters):
         repository.find("latest", "abc")
