@@ -15,8 +15,15 @@ from quiesce.v1.peer_pb2 import Command
 LEVEL = 3
 # The level of version 0.1.0, which does not report it. A cluster has this level until it rises for the first time.
 FIRST_LEVEL = 1
+# From this level on, stores get rolling checksums, and the log records diverged replicas.
+CHECKSUMS_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
-_LEVELS = {"hold_level": 2, "append_audit_entries": 2}
+_LEVELS = {
+    "hold_level": 2,
+    "append_audit_entries": 2,
+    "compute_checksums": CHECKSUMS_LEVEL,
+    "record_verification": CHECKSUMS_LEVEL,
+}
 
 
 def next_level(present: ClusterLevel, members: Collection[int], supported: Mapping[int, int]) -> int:

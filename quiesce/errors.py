@@ -806,6 +806,12 @@ class ReplicaDiverged(QuiesceError, status=Status.DATA_LOSS):
     """
 
 
+class ChecksumMismatch(QuiesceError, status=Status.DATA_LOSS):
+    """Node {node_id} has read all its records, and they do not match its checksums: {detail}. It gives no snapshot. To
+    find the cause, stop the node and run `quiesce check {path}` on its machine. See docs/guide/verification.md.
+    """
+
+
 class NodesDiverged(QuiesceError, status=Status.DATA_LOSS, exit_code=ExitCode.ATTENTION):
     """Snapshot {snapshot_id} is complete and published, but node {nodes} had different data from the majority at its
     log position. Replace the node: add a new one with `quiesce nodes add`, then `quiesce nodes remove` this one. See

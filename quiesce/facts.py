@@ -92,6 +92,8 @@ def job_facts(job: Job) -> dict[str, Any]:
         facts |= fields(job, "drained", "drained_why", "replicas", "confirmed_nodes")
     if job.HasField("clients"):
         facts["clients"] = impact_facts(job.clients)
+    if job.reread_why:
+        facts |= fields(job, "reread_why")
     if job.diverged_nodes:
         facts |= fields(job, "diverged_nodes")
     if job.error_reason:

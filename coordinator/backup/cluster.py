@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from statistics import median_low
 from typing import Self
 
@@ -13,7 +14,16 @@ import structlog
 
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
 from quiesce.client import Admin
-from quiesce.errors import DamagedStore, NoCheckpoint, NodeCannotWrite, NoLeader, QuiesceError, Scope, Unavailable
+from quiesce.errors import (
+    ChecksumMismatch,
+    DamagedStore,
+    NoCheckpoint,
+    NodeCannotWrite,
+    NoLeader,
+    QuiesceError,
+    Scope,
+    Unavailable,
+)
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -124,12 +134,16 @@ def _replica(member: Member, answer: NodeStatus | QuiesceError | None, leader: N
         healthy, serving = True, answer.serving == SERVING_STATE_SERVING
         passing = answer.serving == SERVING_STATE_CATCHING_UP
         detail = f"is {ServingState.Name(answer.serving).removeprefix('SERVING_STATE_')}"
+    diverged = member.node_id in leader.diverged_nodes
+    if diverged:
+        serving, detail = False, "has diverged and must be replaced (docs/guide/verification.md)"
     match_index = leader.commit_index if leads or not member.HasField("match_index") else member.match_index
     tags = _tags(answer)
-    long_reads = answer.long_reads if isinstance(answer, NodeStatus) else 0
+    status = answer if isinstance(answer, NodeStatus) else NodeStatus()
     return ReplicaStatus(
-        member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, passing, detail, long_reads
-    )
+        member.node_id, healthy, serving, match_index, tags.backup_priority, tags.nobackup, passing, detail,
+        status.long_reads, diverged, status.applied_index, tuple(status.checkpoints),
+    )  # fmt: skip
 
 
 def _tags(answer: NodeStatus | QuiesceError | None) -> Member:
@@ -281,11 +295,11 @@ class ReplicaVerification:
         return {node: progress.SerializeToString() for node, progress in self._seen.items()}
 
     def _outcome(self, node_id: int, task: asyncio.Task[ReplicaContentId]) -> ReplicaContentId:
-        if task.done():
-            return task.result()
         seen = self._seen.get(node_id, ContentIdProgress())
         why = f"it had read {seen.pages_done} of {seen.pages_total} pages when it was not waited for any longer"
-        return ReplicaContentId(node_id, why=why)
+        answer = task.result() if task.done() else ReplicaContentId(node_id, why=why)
+        # The first report has the checksum. So a node that does not finish still has a vote on it.
+        return replace(answer, checksum=seen.checksum, reread_why=seen.reread_why, was_diverged=seen.diverged)
 
     async def _ask(self, node_id: int, after_s: float) -> ReplicaContentId:
         with contextlib.suppress(TimeoutError):
@@ -298,6 +312,8 @@ class ReplicaVerification:
                 return await self._read_answers(node_id)
             except DamagedStore as error:
                 return ReplicaContentId(node_id, why=error.message(), damaged=True)
+            except ChecksumMismatch as error:
+                return ReplicaContentId(node_id, why=error.message(), mismatched=True)
             except QuiesceError as error:
                 if not error.retryable or time.monotonic() >= until:
                     log.warning("verification of a replica failed", node=node_id, error=error.message())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coordinator.backup.model import BackupSize, ClientImpact, ClientLatency, Failure, SnapshotPosition
-from coordinator.backup.replicas import ClusterSurvey, ReplicaContentId
+from coordinator.backup.replicas import ClusterSurvey, Judgement, ReplicaContentId, judge
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +248,17 @@ class Taken(Answer):
     replica_content_ids: tuple[ReplicaContentId, ...] = ()
     clients: ClientImpact | None = None
     size: BackupSize | None = None
+    # From the draft.
+    checksum: str = ""
+    reread_why: str = ""
+    # Set if there is no draft, because the records of the replica do not match its checksums.
+    mismatch: Failure | None = None
+    # Further lines for the job's history.
+    notes: tuple[str, ...] = ()
+
+    def judge(self, node_id: int) -> Judgement:
+        """Compare the snapshot, which node `node_id` has made, with the other replicas."""
+        return judge(node_id, self.content_id, self.replica_content_ids, self.checksum)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from coordinator.backup import effects, transitions
 from coordinator.backup.effects import Answer, BackupEffect, JobInput
 from coordinator.backup.model import BackupJob, BackupRequest, BackupStep, Failure, JobTimeouts, Lease, Moment, Verdict
-from coordinator.backup.replicas import Drain, choose, judge
+from coordinator.backup.replicas import Drain, choose, reread_note
 from coordinator.backup.transitions import HOLDING, Turn, end, end_if_due, end_or_elsewhere, start_again
 from quiesce.errors import (
     BackupCancelled,
@@ -181,8 +181,11 @@ def _advance(turn: Turn, answer: Answer) -> None:  # noqa: C901 — one flat tab
 
 def _taken(turn: Turn, answer: effects.Taken) -> None:
     """Compare the replicas' content ids. If they permit it, renew the lease before the snapshot is published."""
-    judgement = judge(turn.job.node_id, answer.content_id, answer.replica_content_ids)
-    for note in judgement.notes:
+    judgement = answer.judge(turn.job.node_id)
+    turn.set(reread_why=answer.reread_why)
+    if answer.reread_why:
+        turn.note(reread_note(turn.job.node_id, answer.reread_why))
+    for note in (*judgement.notes, *answer.notes):
         turn.note(note)
     if answer.clients is not None:
         turn.set(clients=answer.clients)
@@ -190,7 +193,7 @@ def _taken(turn: Turn, answer: effects.Taken) -> None:
             turn.note(text)
     turn.set(diverged=turn.job.diverged | set(judgement.diverged), agreeing=judgement.agreeing)
     if judgement.refusal is not None:
-        _failed(turn, Failure.of(judgement.refusal))
+        _failed(turn, answer.mismatch or Failure.of(judgement.refusal))
         return
     turn.fence(answer.text)
     said = {turn.job.node_id: answer.content_id} | {one.node_id: one.content_id for one in answer.replica_content_ids}

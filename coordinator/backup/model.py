@@ -262,6 +262,8 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     diverged: frozenset[int] = frozenset()
     # Nodes whose content id equals that of the snapshot.
     agreeing: tuple[int, ...] = ()
+    # Why the replica read all records again; empty if it did not.
+    reread_why: str = ""
     # The impact of the current attempt on clients.
     clients: ClientImpact | None = None
     # None: not known yet, or an older coordinator ran the job.
@@ -333,6 +335,7 @@ _OF_REPLICA = frozenset(
         "OUT_OF_SERVICE",
         "AWAITING_RESTORE",
         "REPLICA_DIVERGED",
+        "CHECKSUM_MISMATCH",
     }
 )
 
@@ -498,6 +501,7 @@ def job_message(job: BackupJob) -> backup_pb2.Job:
         drained_why=job.drain_why,
         confirmed_nodes=job.agreeing,
         replicas=job.replicas,
+        reread_why=job.reread_why,
         clients=job.clients.message() if job.clients is not None else None,
     )
 

@@ -1,13 +1,13 @@
 """Chooses the replica for a backup, and compares the content ids of the replicas. Pure.
 
-`choose` selects the replica, decides whether to drain it, and explains why. `judge` compares the content ids that the
-nodes computed at one log position.
+`choose` selects the replica, decides whether to drain it, and explains why. `judge` compares the checksums and
+content ids that the nodes have at one log position.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
@@ -72,6 +72,11 @@ class ReplicaStatus:
     detail: str = ""
     # Scans and views that have been open for a while. They would compete with the backup.
     long_reads: int = 0
+    # A backup has found that it differs from the majority. It serves no reads.
+    diverged: bool = False
+    applied_index: int = 0
+    # The epochs whose checkpoints it has.
+    checkpoints: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +126,7 @@ class ReplicaCriteria:
         failed: nodes whose last backup failed.
         drain: whether to drain the replica.
         patient: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks again.
+        checkpoint: epoch and log index of a checkpoint that the replica must have; None: it takes a new one.
     """
 
     node_id: int = 0
@@ -129,6 +135,7 @@ class ReplicaCriteria:
     failed: Set[int] = frozenset()
     drain: Drain = Drain.AUTO
     patient: bool = False
+    checkpoint: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,13 +187,15 @@ def candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Replica
     try:
         return _drained(survey, criteria)
     except ClusterDegraded as error:
-        if criteria.drain is Drain.ALWAYS or criteria.patient:
+        # It is useless to wait for a diverged replica.
+        patient = criteria.patient and not any(replica.diverged for replica in survey.replicas)
+        if criteria.drain is Drain.ALWAYS or patient:
             raise
         return _serving(survey, criteria, f"no replica can be drained: {error.fields['detail']}")
 
 
 def _drained(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
-    if down := [replica for replica in survey.replicas if not replica.healthy]:
+    if down := [replica for replica in survey.replicas if not replica.healthy or replica.diverged]:
         raise ClusterDegraded(detail="; ".join(f"node {replica.node_id} {replica.detail}" for replica in down))
     against = {replica.node_id: _against(replica, criteria) for replica in survey.replicas}
     _check_any(against, criteria)
@@ -247,6 +256,11 @@ def _against(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
         return f"is not node {criteria.node_id}, which the request names"
     if replica.node_id in criteria.tried:
         return "has failed in this backup"
+    if criteria.checkpoint is not None:
+        epoch, index = criteria.checkpoint
+        # A node that is behind still takes it. A node that joined later, or got a state transfer, never will.
+        if replica.applied_index >= index and epoch not in replica.checkpoints:
+            return "has no checkpoint at the log position"
     if replica.nobackup and criteria.node_id != replica.node_id:
         return "has `nobackup` in its configuration"
     return ""
@@ -278,6 +292,14 @@ class ReplicaContentId:
     why: str = ""
     # The node has no content id because its store is damaged.
     damaged: bool = False
+    # The node has no content id because its records do not match its own checksums.
+    mismatched: bool = False
+    # The digest of its rolling checksums, which is known before any record is read. Empty: it has none.
+    checksum: str = ""
+    # Why it read all records again; empty if it did not.
+    reread_why: str = ""
+    # An earlier backup has found it to differ, so it read all records.
+    was_diverged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,38 +319,71 @@ class Judgement:
     notes: tuple[str, ...]
 
 
-def judge(node_id: int, content_id: str, others: Sequence[ReplicaContentId]) -> Judgement:
-    """Compare the content id of a replica's snapshot with those of the other replicas.
+def judge(node_id: int, content_id: str, others: Sequence[ReplicaContentId], checksum: str = "") -> Judgement:
+    """Compare a replica's snapshot with the other replicas: first the checksums, and then the content ids.
 
     The majority of the nodes that answered is right. Without a majority it is unknown which replica is right, so the
-    snapshot is refused. If no other node answered, the snapshot is accepted without verification.
+    snapshot is refused. If no other node answered, the snapshot is accepted without verification. A node that is known
+    to be faulty has no vote.
+
+    Args:
+        node_id: the replica of the snapshot.
+        content_id: that of the snapshot. Empty: there is none, because the records did not match their checksums.
+        others: the answers of the other replicas.
+        checksum: that of the snapshot's records. Empty: its worker has an older version.
     """
-    said = {node_id: content_id} | {one.node_id: one.content_id for one in others if one.content_id}
-    common, count = Counter(said.values()).most_common(1)[0]
-    right = common if 2 * count > len(said) else None
-    damaged = {one.node_id for one in others if one.damaged}
-    differing = {node for node, found in said.items() if right is not None and found != right}
-    silent = [one for one in others if not one.content_id and not one.damaged]
-    notes = [f"node {one.node_id} was not verified: {one.why}" for one in silent]
-    notes += [f"node {one.node_id} has a damaged store: {one.why}" for one in others if one.damaged]
-    notes += [
-        f"node {node} has diverged: its content id at the log position is {_short(said[node])}, "
-        f"and that of the majority {_short(right or '')}"
-        for node in sorted(differing)
-    ]
+    answers = [ReplicaContentId(node_id, content_id, checksum=checksum, mismatched=not content_id), *others]
+    faulty = {answer.node_id for answer in answers if answer.damaged or answer.mismatched or answer.was_diverged}
+    checksums = {answer.node_id: answer.checksum for answer in answers if answer.checksum}
+    right_checksum = _majority(checksums, without=faulty)
+    differences = _differences("checksum", checksums, right_checksum)
+    said = {answer.node_id: answer.content_id for answer in answers if answer.content_id}
+    right = _majority(said, without=faulty | differences.keys())
+    differences |= _differences("content id", said, right)
+    equal = {node for node in said if said[node] == right} - differences.keys()
+    diverged = differences.keys() | {answer.node_id for answer in answers if answer.damaged}
+    diverged |= {answer.node_id for answer in answers if answer.was_diverged} - equal
+    # If no replica matches its checksums, the cause is a bug in all of them. They must not all stop serving.
+    diverged |= {answer.node_id for answer in answers if answer.mismatched and equal}
+    notes = [note for answer in others for note in _answer_notes(answer)]
+    notes += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
     refusal = None
-    if content_id != right:
+    if checksum and checksum != right_checksum:
+        refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(checksums, right_checksum))
+    elif content_id != right:
         refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(said, right))
     elif len(said) > 1:
-        notes.append(
-            f"{nodes_text(set(said) - differing)} have the same content id at the log position: {_short(content_id)}"
-        )
-    return Judgement(
-        refusal,
-        tuple(sorted(differing | damaged)),
-        () if refusal else tuple(sorted(set(said) - differing)),
-        tuple(notes),
-    )
+        notes.append(f"{nodes_text(equal)} have the same content id at the log position: {_short(content_id)}")
+    return Judgement(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(equal)), tuple(notes))
+
+
+def _majority(digests: Mapping[int, str], without: Set[int]) -> str | None:
+    """Return the digest that more than half of the nodes have, or None. The nodes in `without` are not counted."""
+    votes = Counter(digest for node, digest in digests.items() if node not in without)
+    return next((digest for digest, count in votes.items() if 2 * count > votes.total()), None)
+
+
+def _differences(kind: str, digests: Mapping[int, str], right: str | None) -> dict[int, str]:
+    """Return a text for each node whose digest is not the right one."""
+    return {
+        node: f"its {kind} at the log position is {_short(digest)}, and that of the majority {_short(right)}"
+        for node, digest in digests.items()
+        if right is not None and digest != right
+    }
+
+
+def _answer_notes(answer: ReplicaContentId) -> Iterator[str]:
+    if answer.reread_why:
+        yield reread_note(answer.node_id, answer.reread_why)
+    if answer.damaged:
+        yield f"node {answer.node_id} has a damaged store: {answer.why}"
+    elif not answer.content_id:
+        yield f"node {answer.node_id} was not verified: {answer.why}"
+
+
+def reread_note(node_id: int, why: str) -> str:
+    """Return the line for the job's history that reports a second pass."""
+    return f"node {node_id} read all records again, because the base or a page stamp was wrong: {why}"
 
 
 def _who_held_what(said: dict[int, str], right: str | None) -> str:

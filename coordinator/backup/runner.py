@@ -33,6 +33,7 @@ from coordinator.repositories import Repositories, SnapshotOrigin, drafted
 from coordinator.runs import Feed, Recorder, RunHistory
 from quiesce.client import Admin
 from quiesce.errors import (
+    ChecksumMismatch,
     DeadlineExceeded,
     JobTakenOver,
     LeaseInUse,
@@ -42,10 +43,10 @@ from quiesce.errors import (
 )
 from quiesce.failpoints import reach
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.text import size_text
+from quiesce.text import nodes_text, size_text
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce.v1.node_pb2 import NodeStatus, ServingState, SnapshotProgress, TakeSnapshotRequest
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
 
 log = structlog.get_logger()
 
@@ -401,14 +402,37 @@ class BackupRunner:
             self._nodes, effect.verifying_nodes, wanted, stall_s=stall_s, read=pacer.read
         )
         async with pacer, verification:
-            taken = await self._upload_pages(effect, pacer, verification)
+            try:
+                taken = await self._upload_pages(effect, pacer, verification)
+            except ChecksumMismatch as error:
+                # The other replicas show whether only this one is at fault.
+                taken = effects.Taken(effect.ticket, b"", mismatch=Failure.of(error))
             self._put(effects.CheckpointRead(effect.ticket))
             # Another replica must not delay the backup for ever. It gets as much time again as the snapshot took.
             within_s = max(stall_s, time.monotonic() - began)
             replica_content_ids = await verification.finish(
                 within_s, lambda: self._put(effects.Progressed(effect.ticket))
             )
-        return replace(taken, replica_content_ids=replica_content_ids, clients=pacer.impact)
+        taken = replace(taken, replica_content_ids=replica_content_ids, clients=pacer.impact)
+        return replace(taken, notes=await self._record_verification(taken, effect.node_id))
+
+    async def _record_verification(self, taken: effects.Taken, node_id: int) -> tuple[str, ...]:
+        """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
+        judgement, position = taken.judge(node_id), self.job.log_position
+        known = {answer.node_id for answer in taken.replica_content_ids if answer.was_diverged}
+        diverged, cleared = sorted(set(judgement.diverged) - known), sorted(known.intersection(judgement.agreeing))
+        if position is None or not (diverged or cleared):
+            return ()
+        request = RecordVerificationRequest(index=position.index, diverged_nodes=diverged, cleared_nodes=cleared)
+        try:
+            await self._nodes.record_verification(request)
+        except QuiesceError as error:
+            # A good snapshot must not be lost for this. The next backup tries again.
+            return (f"the serving state of {nodes_text({*diverged, *cleared})} is unchanged: {error.message()}",)
+        return (
+            *(f"node {node} stops serving reads" for node in diverged),
+            *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
+        )
 
     async def _upload_pages(
         self, effect: effects.TakeSnapshot, pacer: Pacer, verification: ReplicaVerification
@@ -449,7 +473,15 @@ class BackupRunner:
         self._show(shown)
         manifest = drafted(last.manifest_draft)
         size = BackupSize(manifest.totals.bytes_raw, manifest.totals.bytes_uploaded)
-        return effects.Taken(effect.ticket, last.manifest_draft, text, manifest.content_id, size=size)
+        return effects.Taken(
+            effect.ticket,
+            last.manifest_draft,
+            text,
+            manifest.content_id,
+            size=size,
+            checksum=manifest.records_checksum,
+            reread_why=manifest.reread_why,
+        )
 
     async def _release(self, effect: effects.ReleaseLease) -> None:
         deadline = time.monotonic() + self.job.timeouts.release_ms / 1000

@@ -170,6 +170,7 @@ class Turn:
             failed=request.failed,
             drain=request.drain,
             patient=patient,
+            checkpoint=None if job.log_position is None else (job.epoch, job.log_position.index),
         )
 
     def transfer(self) -> None:

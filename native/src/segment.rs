@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use crate::checksum::RecordHasher;
 use crate::record::HEADER_BYTES;
 use crate::rows::{number, Rows};
 use crate::wire::Record;
@@ -108,14 +109,49 @@ pub fn segment_rows<'py>(
     page: u64,
     segment: &[u8],
 ) -> PyResult<Vec<(Bound<'py, PyBytes>, Bound<'py, PyBytes>)>> {
+    let mut key = [cluster, &[0; 8]].concat();
+    let mut rows = Vec::new();
+    visit_records(page, segment, |position, parts| {
+        key[cluster.len()..].copy_from_slice(&position.to_be_bytes());
+        let value = PyBytes::new_with(py, HEADER_BYTES + parts[2].len(), |mut out| {
+            Ok(parts.iter().try_for_each(|part| out.write_all(part))?)
+        })?;
+        rows.push((PyBytes::new(py, &key), value));
+        Ok(())
+    })?;
+    Ok(rows)
+}
+
+/// Returns the sum of the hashes of the records in a segment, modulo 2^128, as 16 bytes.
+///
+/// Raises ValueError: the bytes are not exactly one segment in its canonical form.
+#[pyfunction]
+pub fn segment_checksum<'py>(
+    py: Python<'py>,
+    page: u64,
+    segment: &[u8],
+) -> PyResult<Bound<'py, PyBytes>> {
+    let mut hasher = RecordHasher::default();
+    let mut sum = 0u128;
+    visit_records(page, segment, |position, parts| {
+        sum = sum.wrapping_add(hasher.hash(position, &parts));
+        Ok(())
+    })?;
+    Ok(PyBytes::new(py, &sum.to_be_bytes()))
+}
+
+/// Calls `visit` with the position of each record, and with its version, kind and body.
+fn visit_records(
+    page: u64,
+    segment: &[u8],
+    mut visit: impl FnMut(u64, [&[u8]; 3]) -> PyResult<()>,
+) -> PyResult<()> {
     let [places, versions, kinds, lengths, mut bodies] =
         columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
     let headers = versions.chunks_exact(4).zip(kinds);
     let sizes = lengths
         .chunks_exact(4)
         .map(|length| number(length) as usize);
-    let mut key = [cluster, &[0; 8]].concat();
-    let mut rows = Vec::with_capacity(kinds.len());
     let mut free = 0;
     for ((place, (version, kind)), size) in
         places.chunks_exact(2).map(number).zip(headers).zip(sizes)
@@ -129,18 +165,12 @@ pub fn segment_rows<'py>(
             .split_at_checked(size)
             .ok_or_else(|| malformed("it is too short for its records"))?;
         bodies = rest;
-        key[cluster.len()..].copy_from_slice(&(page * PAGE_POSITIONS + place).to_be_bytes());
-        let value = PyBytes::new_with(py, HEADER_BYTES + size, |mut out| {
-            out.write_all(version)?;
-            out.write_all(&[*kind])?;
-            Ok(out.write_all(body)?)
-        })?;
-        rows.push((PyBytes::new(py, &key), value));
+        visit(page * PAGE_POSITIONS + place, [version, &[*kind], body])?;
     }
     if !bodies.is_empty() {
         return Err(malformed("it is too long for its records"));
     }
-    Ok(rows)
+    Ok(())
 }
 
 /// Returns positions, versions, kinds, lengths and bodies.

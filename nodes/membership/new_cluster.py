@@ -372,5 +372,5 @@ class MeetingNode(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
-    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = refuse
+    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = refuse
     GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse

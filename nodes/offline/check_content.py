@@ -1,4 +1,4 @@
-"""Checks that the contents of a store fit together: records, counters, pages, sessions, cluster state and indexes.
+"""Checks that the contents of a store fit together: records, counters, checksums, pages, sessions and indexes.
 
 Index entries are compared with records in both directions. Checksums over all entries of an index are compared first.
 Only if they differ, the entries are compared one by one.
@@ -7,6 +7,7 @@ Only if they differ, the entries are compared one by one.
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -18,8 +19,10 @@ from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.keys import ENTRY_RID, after
 from nodes.store.metadata import StoreState
 from nodes.store.schema import ClassPlan, DatabaseSchema
+from quiesce._native import record_hash
 from quiesce.errors import QuiesceError
 from quiesce.indexing import IndexPlan, entries_of, plan_index
+from quiesce.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import RecordKind
@@ -29,7 +32,8 @@ Add = Callable[[str, str], None]
 _KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
 _PROGRESS_EVERY = 4096
 _KNOWN = (
-    keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT
+    keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
+    keys.CHECKSUMMED_FROM, keys.DIVERGED,
 )  # fmt: skip
 Place = tuple[int, int]
 
@@ -95,6 +99,8 @@ class ContentCheck:
         if kind == keys.COUNTERS_PREFIX:
             following, count = keys.unpacked(keys.COUNTERS_VALUE, value)
             meta.counters[keys.counters_of(key)] = following, count
+        elif kind == keys.CHECKSUM_PREFIX:
+            meta.checksums[keys.counters_of(key)] = value
         elif kind == keys.ALLOCATION_PREFIX:
             (database,) = keys.DATABASE.unpack(key[1:])
             cluster, index = keys.unpacked(keys.ALLOCATION_VALUE, value)
@@ -158,6 +164,8 @@ class ContentCheck:
     def _read_records(self) -> None:
         here: Place | None = None
         count = last = 0
+        start = self._state.checksummed_from
+        hash_sums: Counter[Place] = Counter()
         for key, value in self._engine.scan(RECORDS, b"", after(b"")):
             try:
                 database, cluster, position = keys.RECORD.unpack(key)
@@ -169,6 +177,8 @@ class ContentCheck:
                 here, count = (database, cluster), 0
                 self._begin_cluster(database, cluster)
             count, last = count + 1, position
+            if start is not None and key >= start:
+                hash_sums[database, cluster] += record_hash(position, value)
             self._take_record(database, cluster, position, value)
             self.counts.records += 1
             if self.counts.records % _PROGRESS_EVERY == 0:
@@ -178,6 +188,15 @@ class ContentCheck:
             # The remaining counters belong to record clusters without records.
             if there and place[1] in self._clusters(place[0]):
                 self._add(_cluster_text(*place), f"it should have {there} records, and has none")
+        self._compare_checksums(hash_sums)
+
+    def _compare_checksums(self, hash_sums: Counter[Place]) -> None:
+        for cluster in sorted({*hash_sums, *self._meta.checksums}):
+            stored = self._meta.checksums.get(cluster, EMPTY_CHECKSUM)
+            computed = add_to_checksum(EMPTY_CHECKSUM, hash_sums[cluster])
+            if computed != stored:
+                detail = f"its rolling checksum is {stored.hex()}, and its records give {computed.hex()}"
+                self._add(f"record cluster {cluster[1]} of {self._name(cluster[0])}", detail)
 
     def _begin_cluster(self, database: int, cluster: int) -> None:
         if cluster not in self._clusters(database):
@@ -229,6 +248,7 @@ def _cluster_text(database: int, cluster: int) -> str:
 @dataclass(slots=True)
 class _Meta:
     counters: dict[Place, tuple[int, int]] = field(default_factory=dict)
+    checksums: dict[Place, bytes] = field(default_factory=dict)
     allocation: dict[int, tuple[int, int]] = field(default_factory=dict)
     # By session: outcomes up to this sequence number have been deleted.
     sessions: dict[int, int] = field(default_factory=dict)

@@ -7,9 +7,11 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Iterable
+from typing import Any
 
 import structlog
 
+from nodes.levels import CHECKSUMS_LEVEL
 from nodes.raft import Consensus
 from nodes.service.requests import ClientCalls, Context, Proposals, Reads
 from nodes.service.validation import builds_in_steps, check_alter, check_database
@@ -22,13 +24,15 @@ from quiesce.rpc.access import CALLER, Caller
 from quiesce.system import SYSTEM
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
-from quiesce.v1.peer_pb2 import BuildIndex
+from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
 
 # Pauses of `build_indexes`: if there is nothing to build, and after an error, such as a full disk.
 _LOOK_S = 0.1
 _PAUSE_S = 1.0
 _PATIENCE_S = 10.0
 _STEP_BYTES = 4 * MEBIBYTE
+# A step of the checksums takes about 10 ms.
+_CHECKSUM_STEP_RECORDS = 5_000
 _log = structlog.get_logger("indexes")
 
 
@@ -144,7 +148,7 @@ def _listed(database: database_pb2.Database) -> bool:
 
 
 async def build_indexes(consensus: Consensus, state: ReplicatedState, proposals: Proposals) -> None:
-    """Fill new indexes over many records, step by step, while this node leads. Runs until cancelled.
+    """Fill new indexes and compute missing checksums, step by step, while this node leads. Runs until cancelled.
 
     Source: docs/decisions/0059-indexes-are-built-in-steps.md.
     """
@@ -155,17 +159,21 @@ async def build_indexes(consensus: Consensus, state: ReplicatedState, proposals:
             continue
         began = time.monotonic()
         try:
-            await proposals.propose(timeout_s=_PATIENCE_S, build_index=step, level=BUILDS_LEVEL)
+            await proposals.propose(timeout_s=_PATIENCE_S, **step)
         except QuiesceError as error:
-            _log.info("building an index is interrupted", error=str(error))
+            _log.info("a build in steps is interrupted", step=next(iter(step)), error=str(error))
             await asyncio.sleep(_PAUSE_S)
         else:
             # Other commands get at least half of the time.
             await asyncio.sleep(time.monotonic() - began)
 
 
-def _next_step(state: ReplicatedState) -> BuildIndex | None:
+def _next_step(state: ReplicatedState) -> dict[str, Any] | None:
+    """Return the fields of the next command, or None. Indexes come first, because clients wait for them."""
     for schema in state.store.state.databases.values():
         for index in schema.builds:
-            return BuildIndex(database_id=schema.id, index_id=index.id, records=INDEXED_AT_ONCE, bytes=_STEP_BYTES)
+            step = BuildIndex(database_id=schema.id, index_id=index.id, records=INDEXED_AT_ONCE, bytes=_STEP_BYTES)
+            return {"build_index": step, "level": BUILDS_LEVEL}
+    if state.level.level >= CHECKSUMS_LEVEL and not state.store.state.has_checksums:
+        return {"compute_checksums": ComputeChecksums(records=_CHECKSUM_STEP_RECORDS, bytes=_STEP_BYTES)}
     return None

@@ -21,9 +21,10 @@ from nodes.service.serving import ServingGate, check_drain, check_ttl
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRate
 from nodes.state import ReplicatedState
+from nodes.state.divergence import diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
 from quiesce.daemon.metrics import gauge, single
-from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore
+from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.limits import DRAIN_WATCHES
 from quiesce.rpc.measurements import ClientLatencies
 from quiesce.rpc.tls import certificate_expires_s
@@ -99,6 +100,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
             clock_ms=clock_ms(),
             long_reads=self.calls.count_long_reads(),
             allows_soft_drain=self.state.level.level >= SOFT_DRAIN_LEVEL,
+            diverged_nodes=diverged_members(self.state.store.state),
+            has_checksums=self.state.store.state.has_checksums,
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
@@ -129,7 +132,12 @@ class NodeService(node_pb2_grpc.NodeServicer):
         to, drained = request.to_node_id, self.serving_control.drained
         if to == drained:
             raise InvalidRequest(detail=f"node {to} is drained and cannot be the leader")
-        leader = await self.consensus.transfer_leadership(to, without=(drained,), timeout_s=time_left(context))
+        diverged = self.serving_control.diverged
+        if to in diverged:
+            raise InvalidRequest(detail=f"node {to} has diverged and cannot be the leader")
+        leader = await self.consensus.transfer_leadership(
+            to, without=(drained, *diverged), timeout_s=time_left(context)
+        )
         return node_pb2.TransferLeadershipResponse(leader_id=leader)
 
     async def AddNode(self, request: node_pb2.AddNodeRequest, context: Context) -> node_pb2.MemberList:
@@ -210,6 +218,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         # The leader may answer the checkpoint command before this node has applied it.
         await self.consensus.read_barrier(timeout_s=time_left(context))
         self.serving_control.look()
+        if self.identity.node_id in self.serving_control.diverged:
+            raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup has found that")
         async with aclosing(self.snapshots.take(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -233,6 +243,14 @@ class NodeService(node_pb2_grpc.NodeServicer):
         async with aclosing(self.verification.compute_content_id(request)) as reports:
             async for progress in reports:
                 yield progress
+
+    async def RecordVerification(
+        self, request: verify_pb2.RecordVerificationRequest, context: Context
+    ) -> verify_pb2.RecordVerificationResponse:
+        """Record which replicas differ from the majority."""
+        timeout_s = self.calls.change(context, request)
+        await self.proposals.propose(timeout_s=timeout_s, record_verification=request)
+        return verify_pb2.RecordVerificationResponse()
 
     async def GetClientLatency(
         self, request: latency_pb2.GetClientLatencyRequest, context: Context
@@ -277,6 +295,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                     lease=lease,
                     log_time_ms=log_time_ms,
                     keep_serving=keep_serving,
+                    diverged=self.serving_control.diverged,
                 )
                 return
             except ClusterDegraded:

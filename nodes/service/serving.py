@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from quiesce.errors import ClusterDegraded, InvalidRequest, MembershipChangeRefused, UnknownNode, lease_in_use
@@ -277,13 +277,14 @@ def check_drain(
     lease: node_pb2.ReplicaLease | None,
     log_time_ms: int,
     keep_serving: bool = False,
+    diverged: Collection[int] = (),
 ) -> None:
     """Check that a node can get the lease. Unless it keeps serving, also check that the cluster can spare it.
 
     Raises:
         UnknownNode: the node is not a voter.
         LeaseInUse: another lease exists.
-        ClusterDegraded: a voter does not answer or is behind, or no other node could serve.
+        ClusterDegraded: a voter does not answer, is behind or has diverged, or no other node could serve.
     """
     if node_id not in voters:
         raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
@@ -294,6 +295,8 @@ def check_drain(
     if len(voters) == 1:
         raise ClusterDegraded(detail=f"node {node_id} is the only one, so no node would serve clients")
     for voter_id, voter in sorted(voters.items()):
+        if voter_id != node_id and voter_id in diverged:
+            raise ClusterDegraded(detail=f"node {voter_id} has diverged and serves no reads")
         if not voter.active:
             raise ClusterDegraded(detail=f"node {voter_id} does not answer")
         lag = last_index - voter.match_index

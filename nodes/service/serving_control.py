@@ -1,6 +1,7 @@
 """Follows the lease that may drain this node, and carries out what the serving gate decides.
 
-It also advances log time while a lease exists, and keeps leadership away from a drained node.
+It also advances log time while a lease exists, and keeps leadership away from a drained node. A node that has
+diverged is drained without a lease.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from nodes.service.serving import (
     Voter,
 )
 from nodes.state import ReplicatedState
+from nodes.state.divergence import diverged_members
 from nodes.state.leases import LeaseId, drained_node
 from quiesce.errors import QuiesceError
 from quiesce.failpoints import reach
@@ -40,6 +42,9 @@ _ADVANCE_S = 1.0
 _MIN_ADVANCE_S = 0.02
 _HAND_OVER_S = 0.5
 _PATIENCE_S = 2.0
+# Stands for the epoch of a lease while this node is drained because it has diverged.
+_DIVERGED = -1
+_DIVERGED_WHY = "it has diverged from the other replicas: see docs/guide/verification.md"
 _log = structlog.get_logger("serving")
 
 
@@ -126,6 +131,11 @@ class ServingControl:
         self._drain_changed.clear()
 
     @property
+    def diverged(self) -> list[int]:
+        """The members that a backup has found to differ from the majority."""
+        return diverged_members(self._state.store.state)
+
+    @property
     def reluctant(self) -> bool:
         """Whether this node should lead only if no other node can, because its disk is full."""
         return self._reluctant
@@ -153,11 +163,13 @@ class ServingControl:
     async def give_leadership_away(self, timeout_s: float) -> None:
         """Hand over leadership if this node is the leader and another can take it.
 
-        Prefer a node that is not drained.
+        Prefer a node that is not drained. Never choose one that has diverged.
         """
         if self._consensus.leads:
             try:
-                await self._consensus.transfer_leadership(avoid=(self.drained,), timeout_s=timeout_s, leaving=True)
+                await self._consensus.transfer_leadership(
+                    avoid=(self.drained,), without=self.diverged, timeout_s=timeout_s, leaving=True
+                )
             except QuiesceError as error:
                 _log.warning("leadership transfer failed", error=str(error))
 
@@ -211,10 +223,16 @@ class ServingControl:
         self._clock.observe(applied.log_time_ms)
         mine = self.lease if self.drained == self._node_id else None
         epoch = mine.epoch if mine is not None else None
+        if self._node_id in applied.diverged.named_at:
+            epoch = _DIVERGED
         if epoch == self._epoch:
             return
         self._epoch = epoch
-        if mine is None:
+        if epoch == _DIVERGED:
+            self._set_priority()
+            _log.error("this node serves no reads", why=_DIVERGED_WHY)
+            self._step(LeaseTaken(_DIVERGED, _DIVERGED_WHY))
+        elif mine is None:
             self._set_priority()
             reach("node.lease.ended")
             _log.info("back in service")

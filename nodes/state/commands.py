@@ -17,7 +17,7 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, databases, leases, membership
+from nodes.state import audit, checksums, databases, divergence, leases, membership
 from nodes.state.sessions import canonical
 from nodes.state.working import Draft, WorkingState
 from nodes.state.writes import write
@@ -66,7 +66,7 @@ _FAULTS = (
 )
 # Commands that read and change the store directly. All earlier changes must be in the store before them, and none of
 # their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
-_ON_THE_STORE = frozenset({"alter_schema", "build_index", "drop_database", "publish_database"})
+_ON_THE_STORE = frozenset({"alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database"})
 _log = structlog.get_logger(__name__)
 # From this level on, new indexes are built in steps: see docs/decisions/0059.
 BUILDS_LEVEL = 1
@@ -149,7 +149,8 @@ def _write(working: WorkingState, request: WriteRequest, place: CommandPosition)
     encoded, outcome = canonical(request), Outcome()
     try:
         schema, level = working.database(request.database), working.state.level.level
-        write(Draft(working.pending), schema, request, encoded, place.index, outcome.write, level=level)
+        draft = Draft(working.pending, working.state.checksummed_from)
+        write(draft, schema, request, encoded, place.index, outcome.write, level=level)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
@@ -162,7 +163,7 @@ def _write(working: WorkingState, request: WriteRequest, place: CommandPosition)
     return outcome
 
 
-def _other(working: WorkingState, command: Command, kind: str | None, place: CommandPosition) -> Outcome:
+def _other(working: WorkingState, command: Command, kind: str | None, place: CommandPosition) -> Outcome:  # noqa: C901 — one flat table reads best
     index = place.index
     if kind == "advance_clock":
         return Outcome(done=Done())
@@ -176,6 +177,12 @@ def _other(working: WorkingState, command: Command, kind: str | None, place: Com
         return Outcome(database=databases.alter(working, command.alter_schema, index, place.number, in_steps=in_steps))
     if kind == "build_index":
         _build_index(working, command.build_index, place)
+        return Outcome(done=Done())
+    if kind == "compute_checksums":
+        checksums.compute_step(working, command.compute_checksums)
+        return Outcome(done=Done())
+    if kind == "record_verification":
+        working.set_diverged(divergence.apply_verification(working.state, command.record_verification, index))
         return Outcome(done=Done())
     if kind == "publish_database":
         return Outcome(database=databases.publish(working, command.publish_database, index, place.number))

@@ -106,6 +106,7 @@ def _remove(working: WorkingState, schema: DatabaseSchema) -> None:
     pending = working.pending
     pending.dropped.extend((family, begin, end) for family in (RECORDS, INDEXES, PAGES))
     pending.dropped.append((META, *keys.counters_range(schema.id)))
+    pending.dropped.append((META, *keys.checksums_range(schema.id)))
     pending.put(META, keys.allocation_key(schema.id), None)
     for key in [key for key in pending.counters if key[0] == schema.id]:
         del pending.counters[key]
@@ -270,5 +271,6 @@ def _bring_data_along(working: WorkingState, before: DatabaseSchema, result: Sch
         pending.dropped.extend(((RECORDS, begin, end), (PAGES, begin, end)))
         # Keep the next position: if the id is used again, the positions continue from there.
         pending.set_counter(database, cluster, (pending.counter(database, cluster)[0], 0))
+        pending.put(META, keys.checksum_key(database, cluster), None)
     for number in result.dropped_indexes:
         pending.dropped.append((INDEXES, *keys.index_range(database, number)))

@@ -20,7 +20,7 @@ from nodes.store.store import Files, Store
 from quiesce.errors import DamagedStore
 from quiesce.failpoints import reach
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import Membership, Outcome
+from quiesce.v1.peer_pb2 import DivergedNodes, Membership, Outcome
 
 # After this many bytes of entries, the changes are written to the store. rocksdict holds the interpreter lock during a
 # write, about 10 ms for each MiB.
@@ -150,6 +150,8 @@ class ReplicatedState:
         with self._lock:
             self._working.set_lease(None)
             self._working.set_membership(members)
+            # The new cluster uses the node ids again.
+            self._working.set_diverged(DivergedNodes())
             self._working.advance(index, term)
             self._working.flush()
         self._tell_lease()

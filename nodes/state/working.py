@@ -18,10 +18,12 @@ from nodes.store.engine import FAMILIES, INDEXES, META, PAGES, RECORDS, SCHEMA, 
 from nodes.store.metadata import StoreState, encoded_database, store_format
 from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
+from quiesce._native import checksum_changes
 from quiesce.errors import UnknownDatabase
+from quiesce.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import Account, AuditState, Membership
+from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 
 Changes = dict[bytes, bytes | None]
 _UNCHANGED = object()
@@ -99,6 +101,18 @@ class WorkingState:
         self.pending.put(META, keys.LEVEL, level.SerializeToString(deterministic=True))
         self.state = replace(self.state, level=level)
         self.pending.put(META, keys.FORMAT, store_format(self.state))
+
+    # --- checksums and verification
+
+    def set_checksummed_from(self, key: bytes) -> None:
+        """Set the key from which the rolling checksums cover the records. Empty: they cover all records."""
+        self.pending.put(META, keys.CHECKSUMMED_FROM, key)
+        self.state = replace(self.state, checksummed_from=key)
+
+    def set_diverged(self, diverged: DivergedNodes) -> None:
+        """Set the replicas that differ from the majority."""
+        self.pending.put(META, keys.DIVERGED, diverged.SerializeToString(deterministic=True) or None)
+        self.state = replace(self.state, diverged=diverged)
 
     # --- users
 
@@ -253,14 +267,31 @@ class PendingChanges:
         self.counters[database, cluster] = counter
         self.put(META, keys.counters_key(database, cluster), keys.COUNTERS_VALUE.pack(*counter))
 
+    def changed_checksums(self, records: Changes, previous: Changes, start: bytes) -> Changes:
+        """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`.
+
+        Records with keys below `start` are ignored.
+        """
+        checksums: Changes = {}
+        for cluster, change in checksum_changes(records, previous, start):
+            key = keys.CHECKSUM_PREFIX + cluster
+            checksums[key] = add_to_checksum(self.get(META, key) or EMPTY_CHECKSUM, change)
+        return checksums
+
 
 class Draft:
-    """The changes of one command. They have no effect unless `commit` is called."""
+    """The changes of one command. They have no effect unless `commit` is called.
 
-    __slots__ = ("counters", "indexes", "pages", "pending", "records")
+    A command must read a record with `record` before it replaces or deletes it. The rolling checksum needs the value.
+    """
 
-    def __init__(self, pending: PendingChanges) -> None:
+    __slots__ = ("_checksummed_from", "_previous", "counters", "indexes", "pages", "pending", "records")
+
+    def __init__(self, pending: PendingChanges, checksummed_from: bytes | None) -> None:
         self.pending = pending
+        self._checksummed_from = checksummed_from
+        # The records that this command has read, as they were before it.
+        self._previous: Changes = {}
         self.records: Changes = {}
         self.indexes: Changes = {}
         self.pages: Changes = {}
@@ -269,7 +300,9 @@ class Draft:
     def record(self, key: bytes) -> bytes | None:
         """Return the value of a record as this command sees it."""
         found = self.records.get(key, _UNCHANGED)
-        return self.pending.get(RECORDS, key) if found is _UNCHANGED else found  # type: ignore[return-value]
+        if found is _UNCHANGED:
+            found = self._previous[key] = self.pending.get(RECORDS, key)
+        return found  # type: ignore[return-value]
 
     def entry(self, key: bytes) -> bytes | None:
         """Return the value of an index entry as this command sees it."""
@@ -293,12 +326,13 @@ class Draft:
         """Merge the changes into the pending ones."""
         pending = self.pending
         # Every step that can fail must come before the first change.
-        counters = {}
+        start = self._checksummed_from
+        meta = {} if start is None else pending.changed_checksums(self.records, self._previous, start)
         for place, counter in self.counters.items():
-            counters[keys.counters_key(*place)] = keys.COUNTERS_VALUE.pack(*counter)
+            meta[keys.counters_key(*place)] = keys.COUNTERS_VALUE.pack(*counter)
         pending.counters.update(self.counters)
         families = pending.families
-        families[META].update(counters)
+        families[META].update(meta)
         families[RECORDS].update(self.records)
         families[INDEXES].update(self.indexes)
         families[PAGES].update(self.pages)

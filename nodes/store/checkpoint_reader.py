@@ -12,6 +12,7 @@ from nodes.store.engine import META, PAGES, RECORDS, Engine, translated
 from nodes.store.metadata import read_state
 from quiesce._native import next_segment
 from quiesce.errors import DamagedStore
+from quiesce.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
 from quiesce.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
 from quiesce.system import SYSTEM
 from quiesce.unicode import upper_case
@@ -55,6 +56,26 @@ class SnapshotReader:
     def next_database(self) -> int:
         """The lowest id that no database has ever had."""
         return self._state.next_database
+
+    @property
+    def has_checksums(self) -> bool:
+        """Whether the rolling checksums cover all records."""
+        return self._state.has_checksums
+
+    def has_diverged(self, node_id: int) -> bool:
+        """Return whether a backup before that entry has found a node to differ from the majority."""
+        return node_id in self._state.diverged.named_at
+
+    def tallies(self, database: Database) -> dict[int, RecordTally]:
+        """Return count and rolling checksum by record cluster, for a result of `databases`. No record is read."""
+        rows = self._engine.scan(META, *keys.checksums_range(database.id))
+        checksums = {keys.counters_of(key)[1]: checksum for key, checksum in rows}
+        return {
+            cluster.id: RecordTally(
+                cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if self.has_checksums else b""
+            )
+            for cluster in database.clusters
+        }
 
     def databases(self) -> list[Database]:
         """Return the databases in the order of their names, with their counters and their id allocation.
@@ -112,6 +133,21 @@ class SnapshotReader:
         for key, value in self._engine.scan(PAGES, *keys.database_range(database_id)):
             _, cluster, page = keys.RECORD.unpack(key)
             yield cluster, page, keys.STAMP.unpack(value)[0]
+
+    def occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the same as `pages` for every page that has records, even without a stamp. Its stamp is 0 then."""
+        begin, end = keys.database_range(database_id)
+        rows = self._engine.rows(RECORDS, end)
+        with self._engine.errors("reading"):
+            rows.seek(begin)
+            while rows.valid():
+                _, cluster, position = keys.unpacked(keys.RECORD, rows.key())
+                page = position >> keys.PAGE_SHIFT
+                stamp = self._engine.get(PAGES, keys.RECORD.pack(database_id, cluster, page))
+                yield cluster, page, int.from_bytes(stamp or b"")
+                rows.seek(keys.RECORD.pack(database_id, cluster, (page + 1) << keys.PAGE_SHIFT))
+            # The iterator also stops at a damaged block.
+            rows.status()
 
     def segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records). Format: docs/formats/snapshot.md."""

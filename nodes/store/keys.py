@@ -36,6 +36,8 @@ LEVEL = b"level"
 FORMAT = b"format"
 NEXT_DATABASE = b"next-database"
 AUDIT = b"audit"
+CHECKSUMMED_FROM = b"hashed-from"
+DIVERGED = b"diverged"
 
 # Index, term, and the number of applied commands of the next entry. The last is 0 unless that entry is partly applied.
 APPLIED_VALUE = struct.Struct(">QQI")
@@ -53,6 +55,8 @@ _OUTCOME = struct.Struct(">cQQ")
 _AUDIT = struct.Struct(">2sBQ")
 
 COUNTERS_PREFIX = b"c"
+# The start of the keys of a record cluster follows.
+CHECKSUM_PREFIX = b"x"
 ALLOCATION_PREFIX = b"n"
 SESSION_PREFIX = b"s"
 OUTCOME_PREFIX = b"o"
@@ -65,6 +69,8 @@ AUDIT_PREFIX = b"a/"
 
 # (database, record cluster) → the meta key for the next position and the number of records of a record cluster.
 counters_key = partial(_COUNTERS.pack, COUNTERS_PREFIX)
+# (database, record cluster) → the meta key for the rolling checksum of a record cluster.
+checksum_key = partial(_COUNTERS.pack, CHECKSUM_PREFIX)
 # (database) → the meta key for the next record cluster id and the next index id of a database.
 allocation_key = partial(_ALLOCATION.pack, ALLOCATION_PREFIX)
 # (session) → the meta key of a client session.
@@ -76,7 +82,7 @@ audit_key = partial(_AUDIT.pack, AUDIT_PREFIX)
 
 
 def counters_of(key: bytes) -> tuple[int, int]:
-    """Return database and record cluster of a key from `counters_key`."""
+    """Return database and record cluster of a key from `counters_key` or `checksum_key`."""
     _, database, cluster = _COUNTERS.unpack(key)
     return database, cluster
 
@@ -95,6 +101,12 @@ def outcome_of(key: bytes) -> tuple[int, int]:
 def counters_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the counters of all record clusters in a database."""
     return COUNTERS_PREFIX + DATABASE.pack(database), after(COUNTERS_PREFIX + DATABASE.pack(database))
+
+
+def checksums_range(database: int) -> tuple[bytes, bytes]:
+    """Return the key range of the rolling checksums of all record clusters in a database."""
+    prefix = CHECKSUM_PREFIX + DATABASE.pack(database)
+    return prefix, after(prefix)
 
 
 def database_range(database: int) -> tuple[bytes, bytes]:

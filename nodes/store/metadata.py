@@ -16,7 +16,7 @@ from nodes.store.keys import after
 from quiesce.errors import DamagedStore
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import Account, AuditState, Membership
+from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 
 if TYPE_CHECKING:
     from nodes.store.schema import DatabaseSchema
@@ -49,6 +49,15 @@ class StoreState(Struct, frozen=True):
     # Where the audit log begins and ends. Must not be changed.
     audit: AuditState = field(default_factory=AuditState)
     next_database: int = 1
+    # The rolling checksums cover the records from this key on. None: they cover no record yet.
+    checksummed_from: bytes | None = None
+    # The replicas that differ from the majority. Must not be changed.
+    diverged: DivergedNodes = field(default_factory=DivergedNodes)
+
+    @property
+    def has_checksums(self) -> bool:
+        """Whether the rolling checksums cover all records."""
+        return self.checksummed_from == b""
 
 
 def load_state(engine: Engine) -> StoreState:
@@ -96,6 +105,8 @@ def read_state(engine: Engine) -> tuple[StoreState, list[Database]]:
             accounts=MappingProxyType({account.user.name: account for account in accounts}),
             audit=AuditState.FromString(engine.get(META, keys.AUDIT) or b""),
             next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
+            checksummed_from=engine.get(META, keys.CHECKSUMMED_FROM),
+            diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),
         )
     except ValueError as error:
         raise DamagedStore(path=engine.directory, detail=str(error)) from error

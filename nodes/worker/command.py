@@ -26,8 +26,8 @@ from nodes.worker.messages import Orders, ProgressLines, SnapshotCounts
 from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
 from nodes.worker.reuse import find_base, find_known
 from nodes.worker.snapshot import SnapshotMaker, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, PageSample, chosen, compute_content_id
-from quiesce.errors import QuiesceError
+from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, chosen, compute_content_id
+from quiesce.errors import ChecksumMismatch, QuiesceError
 from quiesce.repository import open_repository
 from quiesce.repository.garbage import Writing
 from quiesce.snapshot import ManifestPosition, encode_manifest
@@ -136,6 +136,9 @@ def _compute_content_id(
         lines.progress(counts)
 
     walk = CheckpointWalk(source, base, limit, progress, PageSample(base, log_position, asked.sample))
+    if source.has_diverged(asked.node_id):
+        # The node serves again if it agrees with the others. A sample might miss the record that differs.
+        walk.counts.diverged, walk.trusts_stamps = True, False
     found = compute_content_id(walk, log_position, names)
     lines.verified_content(walk.counts, found)
 
@@ -165,7 +168,7 @@ def _run(asked: argparse.Namespace, lines: ProgressLines, limit: YieldingThrottl
         draft = maker.run(request, started_ms=started_ms)
         draft = msgspec.structs.replace(draft, ended_ms=clock_ms())
         lines.done(maker.counts, encode_manifest(draft))
-    except (Stopped, QuiesceError) as why:
+    except (Stopped, QuiesceError, TallyMismatch) as why:
         if isinstance(why, Stopped):
             repository.objects.abandon()
         with contextlib.suppress(QuiesceError):
@@ -183,6 +186,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         cache = CheckpointCache(asked.checkpoint)
         try:
             (_compute_content_id if asked.content_id_only else _run)(asked, lines, limit, cache)
+        except TallyMismatch as mismatch:
+            data_directory = asked.checkpoint.absolute().parent.parent
+            raise ChecksumMismatch(node_id=asked.node_id, detail=mismatch, path=data_directory) from mismatch
         finally:
             cache.drop()
     except QuiesceError as error:

@@ -31,7 +31,7 @@ _INTERVAL_S = 0.2
 
 @dataclass(slots=True)
 class SnapshotCounts:
-    """The progress of a snapshot. The names and meanings are those of quiesce.v1.SnapshotProgress."""
+    """The progress of a snapshot. The names and meanings are those of SnapshotProgress and ContentIdProgress."""
 
     pages_total: int = 0
     pages_done: int = 0
@@ -41,6 +41,14 @@ class SnapshotCounts:
     bytes_read: int = 0
     bytes_uploaded: int = 0
     records: int = 0
+    checksum: str = ""
+    reread_why: str = ""
+    diverged: bool = False
+
+    def restart(self, why: str) -> None:
+        """Count pages and records from 0, because all records are read again. The bytes keep adding up."""
+        self.pages_done = self.pages_reused = self.pages_matched = self.pages_uploaded = self.records = 0
+        self.reread_why = why
 
 
 class ProgressLines:
@@ -121,6 +129,9 @@ def parse_content_id_line(line: bytes | str) -> ContentIdProgress | QuiesceError
         bytes_read=found["bytes_read"],
         records=found["records"],
         content_id=found.get("content_id", ""),
+        checksum=found.get("checksum", ""),
+        reread_why=found.get("reread_why", ""),
+        diverged=found.get("diverged", False),
     )
 
 

@@ -166,10 +166,16 @@ class ReusableContent:
         self.base = base
         self.avoid = avoid
         self._stray = stray
+        self._stored: dict[bytes, SegmentLocation] = {}
+
+    def add(self, table: PageTable) -> None:
+        """Add the segments of a table that this run has made, so that a second pass does not upload them again."""
+        for row in table.rows:
+            self._stored[row.digest] = SegmentLocation(table.packs[row.pack], row.offset, row.stored_length)
 
     def find(self, digest: bytes) -> SegmentLocation | None:
         """Return the place of the content with this digest, or None."""
-        return (self.base.find(digest) if self.base else None) or self._stray.find(digest)
+        return (self.base.find(digest) if self.base else None) or self._stored.get(digest) or self._stray.find(digest)
 
 
 class BaseSnapshot:
@@ -217,7 +223,8 @@ class BaseSnapshot:
         # If the stamps differ, one of them is wrong. So the page must be read.
         if segments is None or any(row.stamp != stamp for row, _ in segments):
             return None
-        return segments
+        # Snapshots before version 0.3.0 have no checksums, so nothing could confirm their pages.
+        return segments if all(row.checksum for row, _ in segments) else None
 
 
 class StrayPacks:

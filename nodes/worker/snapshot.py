@@ -34,12 +34,15 @@ from quiesce.snapshot import (
     content_id,
     digest,
 )
+from quiesce.snapshot.checksums import digest_tallies, tally_table
 from quiesce.snapshot.manifest import NAMED_INDEXES, SourceState, UnbuiltIndex
 from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import Database
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_WAITING = 4
+# Digest, number of records, raw length and checksum of a segment.
+_Content = tuple[bytes, int, int, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,7 @@ class SnapshotMaker:
         self._repository = repository
         self._known = known
         self._walk = CheckpointWalk(source, known.base, limit, progress, sample)
+        self._last_table: PageTable | None = None
 
     @property
     def counts(self) -> SnapshotCounts:
@@ -84,15 +88,10 @@ class SnapshotMaker:
             DamagedStore: the checkpoint has another log position.
             RepositoryFull, RepositoryUnusable: the repository does not accept more data.
             DamagedObject: a pack that the snapshot needs is incomplete or missing.
+            TallyMismatch: the records do not match their checksums or counts.
         """
         databases = self._walk.begin(request.log_position, request.databases)
-        pipeline = SegmentPipeline(self._known, partial(put_pack, self._repository, avoid=self._known.avoid))
-        try:
-            self._walk.go(databases, pipeline)
-            table = pipeline.finish(databases)
-        finally:
-            pipeline.close()
-        self.counts.bytes_uploaded = pipeline.bytes_uploaded
+        table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._known.avoid)
         draft = self._draft(request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms)
         return replace(draft, source=self._source_state(databases))
@@ -106,8 +105,21 @@ class SnapshotMaker:
         ]
         return SourceState(self._source.level, self._source.next_database, unbuilt[:NAMED_INDEXES], len(unbuilt))
 
+    def _upload_pages(self, databases: list[Database]) -> PageTable:
+        if self._last_table is not None:
+            self._known.add(self._last_table)
+        put = partial(put_pack, self._repository, avoid=self._known.avoid)
+        pipeline = SegmentPipeline(self._known, put, self.counts.bytes_uploaded)
+        try:
+            self._walk.go(databases, pipeline)
+            self._last_table = pipeline.finish(databases)
+        finally:
+            pipeline.close()
+        self.counts.bytes_uploaded = pipeline.bytes_uploaded
+        return self._last_table
+
     def _draft(self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int) -> Manifest:
-        base = self._known.base
+        base = self._known.base if self._walk.trusts_stamps else None
         counts = self.counts
         return Manifest(
             snapshot_id=request.snapshot_id,
@@ -115,6 +127,8 @@ class SnapshotMaker:
             node_id=request.node_id,
             log_position=request.log_position,
             content_id=content_id(table),
+            records_checksum=digest_tallies(tally_table(table)),
+            reread_why=counts.reread_why,
             complete=not request.databases,
             databases=database_summaries(table),
             table=summary,
@@ -148,12 +162,16 @@ class SnapshotMaker:
 class SegmentPipeline:
     """Takes segments in the order of the page table. Memory use is bounded.
 
-    `put` stores a pack and returns its digest. All methods may raise the errors of `put`.
+    `put` stores a pack and returns its digest. All methods may raise the errors of `put`. `bytes_uploaded` is the
+    result of an earlier pass.
     """
 
-    def __init__(self, known: ReusableContent, put: Callable[[PackBuilder], StoredPack]) -> None:
+    def __init__(
+        self, known: ReusableContent, put: Callable[[PackBuilder], StoredPack], bytes_uploaded: int = 0
+    ) -> None:
         self._known = known
         self._uploader = PackUploader(put)
+        self._uploader.bytes_uploaded = bytes_uploaded
         self._compressor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compress")
         self._rows = TableBuilder()
         self._waiting: deque[_Waiting] = deque()
@@ -167,13 +185,15 @@ class SegmentPipeline:
 
     def take_over(self, database: int, row: SegmentRow, place: SegmentLocation) -> None:
         """Add an unchanged segment of the base."""
-        content = (row.digest, row.records, row.raw_length)
+        content = (row.digest, row.records, row.raw_length, row.checksum)
         self._wait(_Waiting((database, row.cluster, row.page), row.segment, content, row.stamp, place, None))
 
-    def add(self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int) -> bool:
+    def add(
+        self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
+    ) -> bool:
         """Add a segment of `page`, which is (database number, cluster, page). Return whether its content is new."""
         raw_digest = digest(raw)
-        content = (raw_digest, records, len(raw))
+        content = (raw_digest, records, len(raw), checksum)
         place = frame = None
         if raw_digest not in self._added:
             place = self._known.find(raw_digest)
@@ -215,7 +235,7 @@ class SegmentPipeline:
 class _Waiting(NamedTuple):
     page: tuple[int, int, int]
     segment: int
-    content: tuple[bytes, int, int]
+    content: _Content
     stamp: int
     # At most one of them is set. Without either, an earlier segment in the queue has the same content.
     place: SegmentLocation | None
@@ -284,13 +304,14 @@ class TableBuilder:
         self,
         page: tuple[int, int, int],
         segment: int,
-        content: tuple[bytes, int, int],
+        content: _Content,
         stamp: int,
         place: SegmentLocation,
     ) -> None:
-        """Add a segment. `page` is (database number, cluster, page); `content` is (digest, records, raw length)."""
+        """Add a segment. `page` is (database number, cluster, page)."""
         pack = self._packs.setdefault(place.pack, len(self._packs))
-        self._rows.append(SegmentRow(*page, segment, *content, pack, place.offset, place.stored_length, stamp))
+        location = pack, place.offset, place.stored_length
+        self._rows.append(SegmentRow(*page, segment, *content[:3], *location, stamp, content[3]))
 
     def build(self, databases: Iterable[Database], uploaded: list[bytes]) -> PageTable:
         """Return the table. `uploaded` has the digests of the packs of this run, by number."""

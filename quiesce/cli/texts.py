@@ -110,6 +110,7 @@ def job_text(job: Job) -> str:
         "Node": job.node_id,
         "Drained": drained_text(job.drained, job.drained_why) if job.drained_why else "",
         "Confirmed by": f"{len(job.confirmed_nodes)} of {job.replicas} replicas" if job.confirmed_nodes else "",
+        "Read again": job.reread_why,
         "Snapshot": job.snapshot_id,
         "Repository": job.repository,
         "Started": time_text(job.started_ms),

@@ -43,7 +43,7 @@ from quiesce.v1.node_pb2 import (
     SnapshotProgress,
     TakeSnapshotRequest,
 )
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -285,6 +285,16 @@ class Admin:
         return self._stream(
             node_id, lambda node: node.node.ComputeContentId, request, "computing the content id", idle_s
         )
+
+    async def record_verification(self, request: RecordVerificationRequest) -> None:
+        """Record which replicas differ from the majority. They stop serving reads.
+
+        Raises:
+            LevelTooLow: the cluster has a level below 3.
+            ClusterDegraded: no voter would be left to serve reads.
+        """
+        operation = "recording the verification"
+        await self._calls.change(lambda node: node.node.RecordVerification, request, operation, Repetition.SAME)
 
     async def delete_checkpoint(self, node_id: int, epoch: int, *, fence: int = 0) -> None:
         """Remove a checkpoint from a node. LeaseLost if another owner has taken over the lease of the checkpoint."""

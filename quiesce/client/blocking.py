@@ -191,6 +191,7 @@ class BlockingAdmin(Blocking[Admin]):
     checkpoint = waits(Admin.checkpoint)
     take_snapshot = iterates(Admin.take_snapshot)
     compute_content_id = iterates(Admin.compute_content_id)
+    record_verification = waits(Admin.record_verification)
     delete_checkpoint = waits(Admin.delete_checkpoint)
     client_latency = waits(Admin.client_latency)
     set_worker_rate = waits(Admin.set_worker_rate)

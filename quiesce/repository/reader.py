@@ -10,10 +10,11 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 
-from quiesce._native import segment_rows
+from quiesce._native import segment_checksum, segment_rows
 from quiesce.errors import UnknownDatabase
 from quiesce.repository import storage
 from quiesce.repository.repository import Repository
+from quiesce.snapshot.checksums import digest_tallies, tally_table
 from quiesce.snapshot.containers import MalformedObject, decompress, digest
 from quiesce.snapshot.manifest import Manifest
 from quiesce.snapshot.pages import (
@@ -54,7 +55,7 @@ class SegmentReader:
         """Return the raw bytes of the segment in `row`.
 
         Raises:
-            DamagedObject: its pack is missing or was changed, or the segment does not match its digest.
+            DamagedObject: its pack is missing or was changed, or the segment does not match its digest or checksum.
         """
         name = storage.pack(self._packs[row.pack])
         frame = self._frame(name, row)
@@ -64,7 +65,18 @@ class SegmentReader:
             raise self._repository.damaged(name, f"at byte {row.offset}: {error}") from error
         if digest(raw) != row.digest:
             raise self._repository.damaged(name, f"the segment at byte {row.offset} does not fit its digest")
+        if row.checksum:
+            self._check_checksum(name, row, raw)
         return raw
+
+    def _check_checksum(self, pack_name: str, row: SegmentRow, raw: bytes) -> None:
+        try:
+            checksum = segment_checksum(row.page, raw)
+        except ValueError as error:
+            raise self._repository.damaged(pack_name, f"at byte {row.offset}: {error}") from error
+        if checksum != row.checksum:
+            detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
+            raise self._repository.damaged(self._name, detail)
 
     def read_database(self, number: int) -> Database:
         """Return the definition of the database with this number in the page table. Its id is 0.
@@ -169,6 +181,8 @@ def check_table(repository: Repository, manifest: Manifest) -> PageTable:
         counted[row.database] += row.records
     if [counted[number] for number in range(len(table.databases))] != [d.records for d in manifest.databases]:
         raise repository.damaged(name, "it counts other records than the manifest")
+    if manifest.records_checksum and digest_tallies(tally_table(table)) != manifest.records_checksum:
+        raise repository.damaged(name, f"its pages do not make the checksum {manifest.records_checksum}")
     return table
 
 

@@ -140,6 +140,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     node_id: Count
     log_position: ManifestPosition
     content_id: Digest
+    # The digest of the counts and checksums of all record clusters. Empty: a version before 0.3.0 wrote the manifest.
+    records_checksum: Name = ""
+    # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
+    reread_why: str = ""
     # True if the snapshot contains all databases of the cluster, not only selected ones.
     complete: bool
     databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]

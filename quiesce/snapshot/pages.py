@@ -188,8 +188,9 @@ def decode_key_owners(raw: bytes) -> list[KeyOwner]:
 # Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
 # owner pages. They sort before the records.
 DATABASE_PAGE = -1
-# The size before compression. A row takes about 80 bytes, so this is enough for 1.6 million pages.
+# The size before compression. A row takes about 100 bytes, so this is enough for 1.3 million pages.
 MAX_TABLE_BYTES = 128 << 20
+CHECKSUM_BYTES = 16
 _TABLE_MAGIC = b"QPT\x01"
 _SKIPPED = struct.Struct("<II")
 _SKIPPED_MAGIC = 0x184D2A50
@@ -205,10 +206,11 @@ class TableDatabase(msgspec.Struct, frozen=True, array_like=True):
     id: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """One segment. `database` and `pack` are indexes into the table's lists.
 
-    `stamp` is the log index of the last change of the page.
+    `stamp` is the log index of the last change of the page. `checksum` is the sum of the hashes of the segment's
+    records. It is empty for a database page, and in snapshots before version 0.3.0.
     """
 
     database: int
@@ -222,6 +224,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: Annotated[int, msgspec.Meta(le=MAX_PACK_BYTES)]
     stored_length: Annotated[int, msgspec.Meta(le=MAX_PACK_BYTES)]
     stamp: Annotated[int, msgspec.Meta(le=(1 << 63) - 1)]
+    checksum: bytes = b""
 
     @property
     def place(self) -> tuple[int, int, int, int]:
@@ -251,6 +254,8 @@ def _check(table: PageTable) -> None:
             raise MalformedObject(f"the row of {row.place} names a database or pack that is not in the table")
         if row.cluster < DATABASE_PAGE or min(row.page, row.segment, row.records, row.offset, row.stamp) < 0:
             raise MalformedObject(f"the row of {row.place} has a number below 0")
+        if len(row.checksum) not in (0, CHECKSUM_BYTES):
+            raise MalformedObject(f"the row of {row.place} has a checksum of {len(row.checksum)} bytes")
         if row.stored_length <= 0 or row.raw_length <= 0:
             raise MalformedObject(f"the row of {row.place} is of an empty segment")
 

@@ -100,6 +100,7 @@ class Job(_message.Message):
     DRAINED_WHY_FIELD_NUMBER: _builtins.int
     CONFIRMED_NODES_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
+    REREAD_WHY_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     state: Global___JobState.ValueType
@@ -143,6 +144,8 @@ class Job(_message.Message):
     drained_why: _builtins.str
     replicas: _builtins.int
     """Number of voters in the cluster, healthy or not."""
+    reread_why: _builtins.str
+    """Not empty: the pages did not match the rolling checksums in this way, so the replica read all records again."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]: ...
     @_builtins.property
@@ -178,11 +181,12 @@ class Job(_message.Message):
         drained_why: _builtins.str = ...,
         confirmed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         replicas: _builtins.int = ...,
+        reread_why: _builtins.str = ...,
         clients: _latency_pb2.ClientImpact | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drained", b"drained", "drained_why", b"drained_why", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drained", b"drained", "drained_why", b"drained_why", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_why", b"reread_why", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

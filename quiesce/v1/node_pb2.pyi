@@ -145,6 +145,8 @@ class NodeStatus(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LONG_READS_FIELD_NUMBER: _builtins.int
     ALLOWS_SOFT_DRAIN_FIELD_NUMBER: _builtins.int
+    DIVERGED_NODES_FIELD_NUMBER: _builtins.int
+    HAS_CHECKSUMS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -173,6 +175,8 @@ class NodeStatus(_message.Message):
     """The scans and views that have been open on this node for more than a moment."""
     allows_soft_drain: _builtins.bool
     """The level of the cluster allows `soft` in a DrainRequest."""
+    has_checksums: _builtins.bool
+    """The rolling checksums cover all records. Until then, each backup reads all records."""
     @_builtins.property
     def lease(self) -> Global___ReplicaLease: ...
     @_builtins.property
@@ -187,6 +191,10 @@ class NodeStatus(_message.Message):
     def disk(self) -> Global___DiskSpace: ...
     @_builtins.property
     def cluster_level(self) -> Global___ClusterLevel: ...
+    @_builtins.property
+    def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Members that a backup found to differ from the majority, ascending. They serve no reads: their state is DRAINED."""
+
     def __init__(
         self,
         *,
@@ -215,10 +223,12 @@ class NodeStatus(_message.Message):
         cluster_name: _builtins.str = ...,
         long_reads: _builtins.int = ...,
         allows_soft_drain: _builtins.bool = ...,
+        diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        has_checksums: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "first_log_index", b"first_log_index", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

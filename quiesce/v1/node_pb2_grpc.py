@@ -127,6 +127,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.FromString,
                 _registered_method=True)
+        self.RecordVerification = channel.unary_unary(
+                '/quiesce.v1.Node/RecordVerification',
+                request_serializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.FromString,
+                _registered_method=True)
         self.GetClientLatency = channel.unary_unary(
                 '/quiesce.v1.Node/GetClientLatency',
                 request_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
@@ -279,6 +284,14 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordVerification(self, request, context):
+        """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+        if no voter would be left to serve reads.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetClientLatency(self, request, context):
         """Returns the latencies of client calls on this node in the last seconds.
         """
@@ -388,6 +401,11 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.ComputeContentId,
                     request_deserializer=quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.SerializeToString,
+            ),
+            'RecordVerification': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordVerification,
+                    request_deserializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.SerializeToString,
             ),
             'GetClientLatency': grpc.unary_unary_rpc_method_handler(
                     servicer.GetClientLatency,
@@ -870,6 +888,33 @@ class Node:
             '/quiesce.v1.Node/ComputeContentId',
             quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.SerializeToString,
             quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordVerification(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/RecordVerification',
+            quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.SerializeToString,
+            quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.FromString,
             options,
             channel_credentials,
             insecure,

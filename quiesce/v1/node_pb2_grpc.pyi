@@ -89,6 +89,10 @@ class NodeStub:
     """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
     stops.
     """
+    RecordVerification: _grpc.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]
+    """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+    if no voter would be left to serve reads.
+    """
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]
     """Returns the latencies of client calls on this node in the last seconds."""
     SetWorkerRate: _grpc.UnaryUnaryMultiCallable[_latency_pb2.SetWorkerRateRequest, _latency_pb2.SetWorkerRateResponse]
@@ -156,6 +160,10 @@ class NodeAsyncStub(NodeStub):
     ComputeContentId: _aio.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]  # type: ignore[assignment]
     """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
     stops.
+    """
+    RecordVerification: _aio.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]  # type: ignore[assignment]
+    """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+    if no voter would be left to serve reads.
     """
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
     """Returns the latencies of client calls on this node in the last seconds."""
@@ -323,6 +331,16 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_verify_pb2.ContentIdProgress], _abc.AsyncIterator[_verify_pb2.ContentIdProgress]]:
         """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
         stops.
+        """
+
+    @_abc_1.abstractmethod
+    def RecordVerification(
+        self,
+        request: _verify_pb2.RecordVerificationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_verify_pb2.RecordVerificationResponse, _abc.Awaitable[_verify_pb2.RecordVerificationResponse]]:
+        """Only on the leader. Records which replicas differ from the majority. Needs level 3. Refused with CLUSTER_DEGRADED
+        if no voter would be left to serve reads.
         """
 
     @_abc_1.abstractmethod

@@ -13,6 +13,7 @@ from quiesce.v1 import audit_pb2 as _audit_pb2
 from quiesce.v1 import database_pb2 as _database_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import verify_pb2 as _verify_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -442,6 +443,8 @@ class Command(_message.Message):
     RAISE_LEVEL_FIELD_NUMBER: _builtins.int
     HOLD_LEVEL_FIELD_NUMBER: _builtins.int
     APPEND_AUDIT_ENTRIES_FIELD_NUMBER: _builtins.int
+    COMPUTE_CHECKSUMS_FIELD_NUMBER: _builtins.int
+    RECORD_VERIFICATION_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -504,6 +507,12 @@ class Command(_message.Message):
     def append_audit_entries(self) -> _audit_pb2.AppendAuditEntriesRequest:
         """Level 2."""
 
+    @_builtins.property
+    def compute_checksums(self) -> Global___ComputeChecksums:
+        """Level 3."""
+
+    @_builtins.property
+    def record_verification(self) -> _verify_pb2.RecordVerificationRequest: ...
     def __init__(
         self,
         *,
@@ -529,12 +538,14 @@ class Command(_message.Message):
         raise_level: _node_pb2.ClusterLevel | None = ...,
         hold_level: _node_pb2.HoldLevelRequest | None = ...,
         append_audit_entries: _audit_pb2.AppendAuditEntriesRequest | None = ...,
+        compute_checksums: Global___ComputeChecksums | None = ...,
+        record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "raise_level", b"raise_level", "renew_drain", b"renew_drain", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "raise_level", b"raise_level", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "raise_level", b"raise_level", "renew_drain", b"renew_drain", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "raise_level", b"raise_level", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -779,6 +790,75 @@ class BuildIndex(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BuildIndex: _TypeAlias = BuildIndex  # noqa: Y015
+
+@_typing.final
+class ComputeChecksums(_message.Message):
+    """Adds the next records to the rolling checksums. Does nothing if they cover all records."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    records: _builtins.int
+    """The step ends after this many records, or after this many bytes."""
+    bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        records: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ComputeChecksums: _TypeAlias = ComputeChecksums  # noqa: Y015
+
+@_typing.final
+class DivergedNodes(_message.Message):
+    """The replicas that differ from the majority, as replicated state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class NamedAtEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAMED_AT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def named_at(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By node id: the index of the log entry that named the node last."""
+
+    def __init__(
+        self,
+        *,
+        named_at: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DivergedNodes: _TypeAlias = DivergedNodes  # noqa: Y015
 
 @_typing.final
 class Outcome(_message.Message):

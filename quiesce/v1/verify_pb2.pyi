@@ -63,6 +63,9 @@ class ContentIdProgress(_message.Message):
     BYTES_READ_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    REREAD_WHY_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
     pages_reused: _builtins.int
@@ -71,6 +74,12 @@ class ContentIdProgress(_message.Message):
     records: _builtins.int
     content_id: _builtins.str
     """Only in the last message: the content id that a snapshot of this node's state would have."""
+    checksum: _builtins.str
+    """The digest of this node's rolling checksums and counts. Empty: the node has no checksums yet."""
+    reread_why: _builtins.str
+    """Not empty: the pages did not match the checksums in this way, so the node reads all records again."""
+    diverged: _builtins.bool
+    """The node counted as diverged at the log position, so it reads all records."""
     def __init__(
         self,
         *,
@@ -80,11 +89,61 @@ class ContentIdProgress(_message.Message):
         bytes_read: _builtins.int = ...,
         records: _builtins.int = ...,
         content_id: _builtins.str = ...,
+        checksum: _builtins.str = ...,
+        reread_why: _builtins.str = ...,
+        diverged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "content_id", b"content_id", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "checksum", b"checksum", "content_id", b"content_id", "diverged", b"diverged", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "records", b"records", "reread_why", b"reread_why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ContentIdProgress: _TypeAlias = ContentIdProgress  # noqa: Y015
+
+@_typing.final
+class RecordVerificationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    DIVERGED_NODES_FIELD_NUMBER: _builtins.int
+    CLEARED_NODES_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The index of the log position at which the replicas were compared."""
+    @_builtins.property
+    def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """These nodes differed from the majority. They stop serving reads."""
+
+    @_builtins.property
+    def cleared_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """These nodes had diverged earlier, and all their records now equal those of the majority. They serve again."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        cleared_nodes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleared_nodes", b"cleared_nodes", "diverged_nodes", b"diverged_nodes", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordVerificationRequest: _TypeAlias = RecordVerificationRequest  # noqa: Y015
+
+@_typing.final
+class RecordVerificationResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordVerificationResponse: _TypeAlias = RecordVerificationResponse  # noqa: Y015

@@ -257,14 +257,18 @@ _STATES = {
 _DRAINED: Collection[int] = (ServingState.SERVING_STATE_DRAINING, ServingState.SERVING_STATE_DRAINED)
 
 
+def _returns_by_itself(status: NodeStatus) -> bool:
+    return status.HasField("lease") and status.node_id not in status.diverged_nodes
+
+
 def _why(status: NodeStatus) -> str:
-    if status.serving in _DRAINED and status.HasField("lease"):
+    if status.serving in _DRAINED and _returns_by_itself(status):
         return f": {status.lease.reason}"
     return f": {status.history[-1].reason}" if status.history and status.history[-1].reason else ""
 
 
 def _until(status: NodeStatus) -> tuple[str | int, ...]:
-    return (". It returns by ", status.lease.expires_ms, " at the latest.") if status.HasField("lease") else (".",)
+    return (". It returns by ", status.lease.expires_ms, " at the latest.") if _returns_by_itself(status) else (".",)
 
 
 def _node_notes(node: int, status: NodeStatus, now_ms: int) -> Iterable[tuple[str | int, ...]]:

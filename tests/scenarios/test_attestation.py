@@ -6,21 +6,25 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD
 from nodes.store.store import Files, directory_in_use
 from quiesce import RID, Client
-from quiesce.errors import LeaseLost, NoCheckpoint, NodesDiverged, NotServing, ReplicaDiverged, Unavailable
+from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing, Unavailable
 from quiesce.records import update
 from quiesce.repository import open_repository
 from quiesce.v1 import node_pb2, verify_pb2
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.metrics import value
 from tests.scenarios.people import DATABASE, contents, make_database, person, write_people
+from tests.scenarios.raw import blocking_channel
 
 PEOPLE = 3_000
 
@@ -72,7 +76,16 @@ def flip_silently(cluster: Cluster, node: int, database_id: int, rid: RID) -> No
     engine.sync()
     engine.close()
     cluster.nodes[node].start()
-    cluster.wait_until_serving()
+
+
+def refuses_reads(cluster: Cluster, node: int) -> bool:
+    with cluster.client() as client:
+        status = cluster.status(node, client)
+    if status is None or not status.leader_id or status.serving != node_pb2.SERVING_STATE_DRAINED:
+        return False
+    with blocking_channel(cluster.members[node]) as channel, pytest.raises(grpc.RpcError, match="has diverged"):
+        RecordsStub(channel).Get(GetRequest(database=DATABASE, consistency=READ_CONSISTENCY_STALE))
+    return list(status.diverged_nodes) == [node]
 
 
 def touch(cluster: Cluster, rid: RID, seen: int) -> None:
@@ -134,6 +147,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     # The one that the next backup would choose, because the first did not.
     chosen = next(node for node in cluster.followers() if node != first["node_id"])
     flip_silently(cluster, chosen, database_id, people[7])
+    cluster.wait_until_serving()
     touch(cluster, people[8], 1)
     preview = asked(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
@@ -142,39 +156,45 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     assert f"node {chosen} had different data" in answer.error
     assert second["diverged_nodes"] == [chosen]
     assert second["node_id"] not in (0, chosen)
-    assert any("Its snapshot was rejected" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
+    assert any("quiesce check" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
     manifest = repository.read_manifest(str(second["snapshot_id"]))
-    assert manifest.replica_content_ids is not None
-    differing = [node for node, held in manifest.replica_content_ids.items() if held != manifest.content_id]
-    assert differing == [str(chosen)]
-    assert len(manifest.replica_content_ids) == 3
+    assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
 
-    # The diverged node is chosen last now. Its page has not changed, so the next backup reports it again.
+    # It serves no reads, also after a restart. `quiesce check` finds the cause.
+    until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
+    cluster.nodes[chosen].stop()
+    checked = quiesce("check", str(cluster.data(chosen)))
+    assert checked.code == DamagedStore.exit_code
+    assert "its rolling checksum is" in checked.output + checked.error
+    cluster.nodes[chosen].start()
+    until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service after its restart")
     with cluster.client() as client:
-        # Any node may answer, even the diverged one.
-        right = {rid: (v, body.replace(b"Qerson", b"Person")) for rid, (v, body) in contents(client).items()}
+        right = contents(client)
+    assert not any(b"Qerson" in body for _, body in right.values())
+
+    # Each backup reports it again, and drains no further replica.
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
-    assert third["diverged_nodes"] == [chosen]
-    assert not any("refused" in event["text"] for event in third["events"])  # type: ignore[attr-defined]
+    assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
     listed = asked(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
     until(lambda: health(cluster) == NotServing.exit_code, 30, "the health that says so")
 
     # If no other node may be used, there is no snapshot.
-    touch(cluster, people[8], 3)
     before = len(repository.list_snapshots())
     answer, _ = backup(cluster, "--node", str(chosen))
-    assert answer.failure is ReplicaDiverged, answer.error
-    assert f"Node {chosen} had different data" in answer.error
+    assert answer.code != 0
+    assert f"node {chosen} has diverged" in answer.error
     assert len(repository.list_snapshots()) == before
 
     # The byte is as it was: the node attests the same as the others, and all is well.
     flip_silently(cluster, chosen, database_id, people[7])
+    until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
     touch(cluster, people[8], 4)
     answer, _ = backup(cluster)
     assert answer.code == 0, answer.error
+    cluster.wait_until_serving()
     until(lambda: shown_as_diverged(cluster, chosen) == 0, 30, "the metric that clears it")
     until(lambda: health(cluster) == 0, 30, "the health that says so")
 

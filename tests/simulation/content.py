@@ -1,4 +1,4 @@
-"""Checks that the content of a store is consistent: indexes, counters, page stamps and account balances."""
+"""Checks that the content of a store is consistent: indexes, counters, checksums, page stamps and account balances."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from nodes.state import ReplicatedState
 from nodes.store import keys
 from nodes.store.engine import META, PAGES, RECORDS
+from quiesce._native import record_hash
 from tests.simulation.engine import Tables
 from tests.simulation.schema import BALANCE, DATABASE, INDEXED, Clusters
 from tests.simulation.violation import require
@@ -44,6 +45,7 @@ def check_content(
     clusters = Clusters.of(schema.message)
     indexed = list(INDEXED(schema.message))
     _check_counters(where, schema.id, tables, records)
+    check_checksums(where, tables[RECORDS].rows, tables[META].rows)
     _check_indexes(where, state, records, indexed)
     balances = [
         json.loads(body)["balance"] for (cluster, _), (_, body) in records.items() if cluster == clusters.account
@@ -63,6 +65,19 @@ def _check_counters(where: str, database: int, tables: Tables, records: Mapping[
         last = max(position for one, position in records if one == cluster)
         require(counted == count, f"{where}: cluster {cluster} holds {count} records and says {counted}")
         require(following > last, f"{where}: cluster {cluster} would use position {following} again")
+
+
+def check_checksums(where: str, records: Mapping[bytes, bytes], meta: Mapping[bytes, bytes]) -> None:
+    """Check that the rolling checksums are the sums over the records that they cover."""
+    start = meta.get(keys.CHECKSUMMED_FROM)
+    sums: Counter[bytes] = Counter()
+    for key, value in records.items():
+        if start is not None and key >= start:
+            database, cluster, position = keys.RECORD.unpack(key)
+            sums[keys.checksum_key(database, cluster)] += record_hash(position, value)
+    for key in {*sums, *(key for key in meta if key.startswith(keys.CHECKSUM_PREFIX))}:
+        stored = int.from_bytes(meta.get(key, b""))
+        require(stored == sums[key] % 2**128, f"{where}: the checksum {key.hex()} is not that of its records")
 
 
 def _check_indexes(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from nodes.store import StoreView
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2
-from quiesce.v1.peer_pb2 import BuildIndex, Command, Outcome
+from quiesce.v1.peer_pb2 import BuildIndex, Command, ComputeChecksums, Outcome
 from quiesce.v1.record_pb2 import Operation, RecordId, WriteRequest
 from tests.simulation import schema
 from tests.simulation.clients import Client
@@ -324,7 +324,11 @@ class Workload:
         client.request(command, ended, again=True)
 
     def _index(self, client: Client) -> None:
-        """Create an index over existing records, continue its build, or drop it."""
+        """Create an index over existing records, continue its build, or drop it. Or continue the checksums."""
+        if self._rng.random() < 0.3:
+            checksum_step = ComputeChecksums(records=self._rng.choice((1, 3, 100)), bytes=1 << 20)
+            client.request(Command(compute_checksums=checksum_step, level=3), lambda _: self._next(client), again=True)
+            return
 
         def look(view: StoreView) -> None:
             database = view.database(DATABASE)

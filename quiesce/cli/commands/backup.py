@@ -152,6 +152,11 @@ def follow(output: Output, coordinator: str, answers: Iterator[JobProgress]) -> 
             )
         raise
     job = follower.job
+    if job.reread_why:
+        output.message(
+            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_why}. "
+            "This snapshot is right. See docs/guide/verification.md."
+        )
     with BlockingSnapshots(coordinator) as snapshots:
         found = snapshots.get(job.snapshot_id, repository=job.repository)
     output.result(

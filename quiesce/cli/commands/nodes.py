@@ -75,6 +75,8 @@ def list_nodes(output: Output, cluster: str) -> None:
         for member, status in statuses:
             if isinstance(status, QuiesceError):
                 output.message(f"Node {member.node_id} at {member.address} does not answer: {status}")
+            elif member.node_id in status.diverged_nodes:
+                output.message(f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md")
             elif status.disk.full:
                 free, kept = (size_text(size) for size in (status.disk.free_bytes, status.disk.reserve_bytes))
                 output.message(f"Node {member.node_id} has a full disk: {free} free, {kept} reserved.")

@@ -135,6 +135,11 @@ def check_members(view: ClusterView) -> Iterator[Problem]:
                 f"Node {member.node_id} at {member.address} does not answer: {_reason(status)}",
                 "Start it, or open its port. If its machine is lost, replace it: docs/guide/membership.md",
             )
+        elif member.node_id in status.diverged_nodes:
+            yield failure(
+                f"Node {member.node_id} has other records than the majority, and serves no reads",
+                "Replace it: docs/guide/verification.md",
+            )
         elif status.serving != ServingState.SERVING_STATE_SERVING and not status.HasField("lease"):
             why = status.history[-1].reason if status.history else "it has no leader"
             yield warning(

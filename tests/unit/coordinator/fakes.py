@@ -49,7 +49,7 @@ from quiesce.v1.node_pb2 import (
     RestoreNodeRequest,
     RestoreProgress,
 )
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 
 
 class FakeDocuments:
@@ -352,6 +352,9 @@ class FakeCluster(FakeDocuments):
         if error := self.verification_fails.get(node_id):
             raise error
         yield ContentIdProgress(pages_done=3, pages_total=3, content_id=self.held.get(node_id, NOTHING))
+
+    async def record_verification(self, _request: RecordVerificationRequest) -> None:
+        self._called("record_verification")
 
     async def take_over_drain(self, epoch: int, ttl_ms: int, owner: str) -> ReplicaLease:
         self._called("take_over_drain")

@@ -102,6 +102,31 @@ def test_the_rule(own: str, said: list[str]) -> None:
     assert set(judgement.agreeing) == ({node for node in answers if node not in wrong} if own == right else set())
 
 
+def test_a_slow_replica_still_votes_with_its_checksum() -> None:
+    slow = [ReplicaContentId(node, why="slow", checksum=B) for node in (1, 3)]
+    assert outcome(judge(2, A, slow, checksum=C)) == (False, (2,), ())
+    assert outcome(judge(2, A, slow, checksum=B)) == (True, (), (2,))
+    assert outcome(judge(2, A, slow[:1], checksum=C)) == (False, (), ())
+    assert outcome(judge(2, A, [slow[0], ReplicaContentId(3, C, checksum=C)], checksum=B)) == (True, (3,), (2,))
+
+
+def test_equal_checksums_do_not_hide_another_schema() -> None:
+    answers = [ReplicaContentId(node, B, checksum=C) for node in (1, 3)]
+    assert outcome(judge(2, A, answers, checksum=C)) == (False, (2,), ())
+
+
+def test_a_mismatch_names_a_node_only_if_another_one_is_right() -> None:
+    mismatched = [ReplicaContentId(node, checksum=C, mismatched=True) for node in (1, 3)]
+    assert outcome(judge(2, "", mismatched)) == (False, (), ())
+    assert outcome(judge(2, "", others(n1=A, n3=A))) == (False, (2,), ())
+    assert outcome(judge(2, A, [mismatched[0], ReplicaContentId(3, A)], checksum=C)) == (True, (1,), (2, 3))
+
+
+def test_a_diverged_node_has_no_vote_and_stays_named_until_it_agrees() -> None:
+    for content_id, expected in ((B, (True, (1,), (2,))), ("", (True, (1,), (2,))), (A, (True, (), (1, 2)))):
+        assert outcome(judge(2, A, [ReplicaContentId(1, content_id, was_diverged=True)])) == expected
+
+
 def taken(job: BackupJob, content: str, *said: ReplicaContentId) -> h.Taken:
     return h.Taken(job.ticket, b"draft", "all of it", content, said)
 
@@ -167,6 +192,19 @@ def test_a_refused_replica_is_named_and_another_takes_over() -> None:
     healed = replace(job, diverged=frozenset(), agreeing=(1, 2, 3))
     assert diverged_last([healed, job]) == frozenset()
     assert diverged_last([job, healed]) == {2}
+
+
+def test_a_backup_does_not_move_to_a_node_without_the_checkpoint() -> None:
+    job, _ = at_snapshot(BackupRequest("job", "repository"))
+    job, _ = step(job, taken(job, B, ReplicaContentId(1, A), ReplicaContentId(3, A)), Moment(2, 2))
+    # Node 3 has joined after the log position. It would be the first choice.
+    replicas = tuple(
+        ReplicaStatus(node, healthy=True, serving=True, applied_index=50, checkpoints=() if node == 3 else (job.epoch,))
+        for node in (1, 2, 3, 4)
+    )
+    job, [move] = step(job, h.Surveyed(job.ticket, ClusterSurvey("c", 1, replicas), "unused"), Moment(3, 3))
+    assert isinstance(move, e.MoveLease)
+    assert move.node_id == 4
 
 
 def test_a_replica_that_was_wanted_and_has_diverged_fails_the_backup() -> None:

@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 
 from nodes.levels import LEVEL
+from nodes.state.checksums import compute_step
+from nodes.state.working import WorkingState
 from nodes.store import Store, StoreLoader
+from nodes.store.keys import RECORD_HEADER
 from nodes.store.loader import StoredRecords
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import find_known
 from nodes.worker.snapshot import SnapshotMaker, SnapshotRequest
+from quiesce._native import record_hash
 from quiesce.errors import (
     DamagedObject,
 )
@@ -24,9 +28,11 @@ from quiesce.repository import (
 )
 from quiesce.repository.garbage import Writing
 from quiesce.snapshot import Manifest, ManifestPosition
+from quiesce.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce.text import clock_ms
 from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.peer_pb2 import ComputeChecksums
 from tests.unit.nodes.store.rows import record_of, stored
 from tests.unit.quiesce.snapshot.reference import PAGE_POSITIONS, encode_page
 
@@ -40,6 +46,9 @@ def make_checkpoint(root: Path, records: int) -> Path:
     loader.load_records(4, 3, stored(4, 3, loaded))
     loader.finish(1000, 3)
     store = Store(root / "store")
+    working = WorkingState(store)
+    compute_step(working, ComputeChecksums(records=records + 1, bytes=1 << 31))
+    working.flush()
     store.checkpoint(root / "checkpoint")
     store.close()
     return root / "checkpoint"
@@ -57,6 +66,9 @@ class MemoryStore:
     level: int = LEVEL
     next_database: int = 1
     pages_read: list[tuple[int, int, int]] = field(default_factory=list)
+    has_checksums: bool = True
+    # What the checksums cover, if the records were changed behind the state machine.
+    hashed_records: dict[tuple[int, int, int], tuple[int, int, bytes]] | None = None
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -89,6 +101,20 @@ class MemoryStore:
 
     def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
         return []
+
+    def tallies(self, database: Database) -> dict[int, RecordTally]:
+        hashes: dict[int, list[int]] = {}
+        for (database_id, cluster, position), (version, kind, body) in (self.hashed_records or self.records).items():
+            if database_id == database.id:
+                hashes.setdefault(cluster, []).append(record_hash(position, RECORD_HEADER.pack(version, kind) + body))
+        return {
+            cluster: RecordTally(len(values), add_to_checksum(b"", sum(values)) if self.has_checksums else b"")
+            for cluster, values in hashes.items()
+        }
+
+    def occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+        pages = {(database, cluster, position // PAGE_POSITIONS) for database, cluster, position in self.records}
+        return ((*page[1:], self.stamps.get(page, 0)) for page in sorted(pages) if page[0] == database_id)
 
     def pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         for (database, cluster, page), stamp in sorted(self.stamps.items()):

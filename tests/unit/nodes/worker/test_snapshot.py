@@ -14,7 +14,7 @@ from nodes.worker import snapshot as snapshot_module
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import SPARSE, find_base, find_known
 from nodes.worker.snapshot import SegmentPipeline, SnapshotMaker, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, PageSample, compute_content_id
+from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, compute_content_id
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.repository import Repository, open_repository, verify_snapshot
 from quiesce.repository.garbage import StoredPack
@@ -300,7 +300,7 @@ def test_a_slow_repository_slows_the_worker_down_instead_of_filling_its_memory(
     known = find_known(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
     pipeline = SegmentPipeline(known, put)
     for page in range(count):
-        pipeline.add((0, 3, page), 0, os.urandom(segment), 1, 1)
+        pipeline.add((0, 3, page), 0, os.urandom(segment), 1, 1, b"")
         # Three packs, and the segments that wait for compression.
         if (page + 1 - stored) * segment > 3 * pack + 5 * segment:
             too_many.set()
@@ -466,16 +466,16 @@ def test_a_difference_in_a_page_that_has_changed_shows(tmp_path: Path) -> None:
     one, other = world(), world()
     take(one, repository, "s1")
     key = (1, 3, 7)
+    other.hashed_records = dict(other.records)
     version, kind, body = other.records[key]
     other.records[key] = version, kind, body.replace(b"0", b"1", 1)
     # Nothing was written to its page since the base: it is read by the sample only.
     assert verified_content(one, repository) == verified_content(other, repository)
-    assert verified_content(one, repository, budget=1 << 20) != verified_content(other, repository, budget=1 << 20)
-    for store in (one, other):
-        store.pages_read.clear()
-        store.put(1, 3, 14, b"{}")
-    assert verified_content(one, repository) != verified_content(other, repository)
-    assert other.pages_read == [(1, 3, 0)]
+    with pytest.raises(TallyMismatch):
+        verified_content(other, repository, budget=1 << 20)
+    other.stamps[1, 3, 0] += 1
+    with pytest.raises(TallyMismatch):
+        verified_content(other, repository)
 
 
 def test_a_checkpoint_of_another_moment_and_a_database_that_is_not_there(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
     assert table[:4] == b"QPT\x01"
     databases, packs, rows = msgspec.msgpack.decode(lz4.frame.LZ4FrameDecompressor().decompress(table[4:]))
     leaves, bodies = [], {}
-    for number, cluster, page, index, digest, _, raw_length, pack, offset, length, _ in rows:
+    for number, cluster, page, index, digest, _, raw_length, pack, offset, length, *_ in rows:
         segment = zstd.decompress(objects.get("packs", packs[pack].hex(), "pack")[offset : offset + length])
         assert (len(segment), blake3(segment).digest()) == (raw_length, digest)
         database = databases[number][0]

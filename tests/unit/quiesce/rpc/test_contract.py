@@ -65,6 +65,7 @@ LIMITS = {
     "MemberList.members": NODES,
     "MemberList.removed_node_ids": 10_000,
     "NodeStatus.checkpoints": 10,
+    "NodeStatus.diverged_nodes": NODES,
     "NodeStatus.history": 64,
     "NodeStatus.members": NODES,
     "Policy.copies": 8,

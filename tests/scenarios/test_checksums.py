@@ -1,0 +1,143 @@
+"""P1, P5: a bug in all replicas, or a base from another history, never leads to a wrong published snapshot.
+
+The nodes and their workers run a copy of the code with the bug. They read no sample, because it would hide the bug.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodes.store import keys
+from nodes.store.engine import RECORDS, Engine
+from nodes.store.store import directory_in_use
+from quiesce import RID, Client
+from quiesce.errors import ChecksumMismatch
+from quiesce.records import create, delete, update
+from quiesce.repository import open_repository
+from tests.mutants.mutant import Mutant
+from tests.paths import ROOT
+from tests.scenarios.cli import Answer, quiesce
+from tests.scenarios.cluster import Cluster
+from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.people import DATABASE, contents, make_database, person
+
+
+def bug(where: str, changes: dict[str, str]) -> Mutant:
+    return Mutant(where, breaks="", kill="", where=where, changes=changes)
+
+
+NO_SAMPLE = bug("nodes.worker.walk:PageSample.takes", {'int.from_bytes(drawn, "big") < self._below': "False"})
+NO_STAMP = bug(
+    "nodes.state.writes:_Writer._touch",
+    {"self.draft.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp": "pass"},
+)
+WRONG_BASE = bug(
+    "nodes.worker.reuse:BaseSnapshot.unchanged",
+    {"not known": "False", "any(row.stamp != stamp for row, _ in segments)": "False"},
+)
+PAGE_LEFT_OUT = bug(
+    "nodes.worker.walk:CheckpointWalk.go",
+    {"self._pages(database)": "(entry for entry in self._pages(database) if entry[1] != 1)"},
+)
+
+
+@contextlib.contextmanager
+def cluster_with(directory: Path, *bugs: Mutant, size: int = 3) -> Iterator[Cluster]:
+    code = directory / "code"
+    shutil.copytree(ROOT / "nodes", code / "nodes")
+    for mutant in (NO_SAMPLE, *bugs):
+        (code / mutant.path).write_text(mutant.plant((code / mutant.path).read_text()))
+    cluster = Cluster(directory, size=size)
+    for node, daemon in cluster.nodes.items():
+        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, directory=code)
+        # The launcher has imported the code without the bug.
+        cluster.nodes[node].launcher = None  # type: ignore[misc]
+    with cluster:
+        with cluster.client() as client:
+            until(lambda: client.admin.status(cluster.leader()).has_checksums, 60, "the store has checksums")
+        yield cluster
+
+
+def backup(cluster: Cluster) -> tuple[Answer, dict[str, Any]]:
+    answer = quiesce("--output", "json", "backup", "--coordinator", cluster.coordinator_address)
+    lines = answer.output.splitlines()
+    return answer, json.loads(lines[-1]) if lines else {}
+
+
+def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int, bytes]]:
+    target = cluster.directory / f"restored-{snapshot_id}"
+    options = ("--repository", str(cluster.repository), "--data", str(target), "--nodes", "1")
+    answer = quiesce("restore", snapshot_id, *options)
+    assert answer.code == 0, answer.error
+    store = directory_in_use(next(target.rglob("store")))
+    assert store is not None
+    rows = Engine(store, read_only=True).scan(RECORDS, b"", keys.after(b""))
+    return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
+
+
+def add_people(client: Client, first: int, count: int) -> None:
+    client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
+
+
+@pytest.mark.parametrize(
+    "mutant", [pytest.param(NO_STAMP, id="no stamp"), pytest.param(WRONG_BASE, id="wrong base", marks=pytest.mark.long)]
+)
+def test_a_backup_is_right_despite_a_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
+    with cluster_with(tmp_path, mutant) as cluster, cluster.client() as client:
+        people = make_database(client, 2_100)
+        answer, _ = backup(cluster)
+        assert answer.code == 0, answer.error
+        client.write(DATABASE, [update(people[5], {"@class": "Person", **person(5, seen=1)}), delete(people[1_500])])
+        add_people(client, 10_000, 1_000)
+        answer, job = backup(cluster)
+        assert answer.code == 0, answer.error
+        assert job["confirmed_nodes"] == [1, 2, 3]
+        assert f"database `{DATABASE}`" in job["reread_why"]
+        assert sum("read all records again" in event["text"] for event in job["events"]) == 3
+        assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
+
+
+@pytest.mark.long
+def test_a_snapshot_without_a_page_is_not_published(tmp_path: Path) -> None:
+    with cluster_with(tmp_path, PAGE_LEFT_OUT) as cluster, cluster.client() as client:
+        make_database(client, 2_100)
+        answer, _ = backup(cluster)
+        assert answer.failure is ChecksumMismatch, answer.error
+        assert f"quiesce check {tmp_path}/node-" in answer.error
+        assert not open_repository(cluster.repository).list_snapshots()
+        # No replica differs from the others, so all of them serve.
+        cluster.wait_until_serving()
+
+
+@pytest.mark.long
+def test_a_directory_that_was_rolled_back_gives_a_right_snapshot(tmp_path: Path) -> None:
+    with cluster_with(tmp_path, size=1) as cluster:
+        with cluster.client() as client:
+            make_database(client, 10)
+        cluster.stop()
+        shutil.copytree(cluster.data(1), tmp_path / "copy")
+        cluster.start()
+        with cluster.client() as client:
+            for number in range(100, 140):
+                add_people(client, number, 1)
+        assert backup(cluster)[0].code == 0
+        cluster.stop()
+        shutil.rmtree(cluster.data(1))
+        (tmp_path / "copy").rename(cluster.data(1))
+        cluster.start()
+        with cluster.client() as client:
+            # These pages are not in the base, and their stamps are below its log position.
+            add_people(client, 1_000, 3_000)
+            for number in range(10_000, 10_200):
+                add_people(client, number, 1)
+            answer, job = backup(cluster)
+            assert answer.code == 0, answer.error
+            assert job["reread_why"]
+            assert restored_contents(cluster, job["snapshot_id"]) == contents(client)

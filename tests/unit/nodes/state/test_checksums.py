@@ -1,0 +1,159 @@
+"""Rolling checksums follow the records through every kind of change, and the log records diverged replicas."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from nodes.state.divergence import diverged_members
+from nodes.store import keys
+from nodes.store.engine import META
+from quiesce._native import record_hash, segment_checksum
+from quiesce.v1 import database_pb2 as db
+from quiesce.v1.peer_pb2 import Command, ComputeChecksums, Membership
+from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from tests.simulation.content import check_checksums
+from tests.unit.nodes.state import entries
+from tests.unit.nodes.state.entries import Replica, body, command, content, create, delete, fill, update
+from tests.unit.nodes.state.hostile_commands import COMMANDS
+from tests.unit.nodes.state.test_hostile_commands import prelude
+from tests.unit.quiesce.snapshot.reference import encode_page
+
+
+def step(records: int = 1_000, size: int = 1 << 20) -> Command:
+    return command(compute_checksums=ComputeChecksums(records=records, bytes=size))
+
+
+def check(replica: Replica) -> None:
+    rows = {family: dict(pairs) for family, pairs in content(replica.state.store).items()}
+    check_checksums("the store", rows["records"], rows["meta"])
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[Replica]:
+    replica = Replica(tmp_path)
+    yield replica
+    replica.state.close()
+
+
+def add_people(replica: Replica, count: int) -> int:
+    """Create a database with records, and return their record cluster."""
+    replica.ok(entries.new_database(), entries.alter(entries.new_class("Person")))
+    return replica.write(*(create("Person", n=n) for n in range(count))).write.written[0].cluster
+
+
+def test_the_hash_is_xxh3_of_position_version_kind_and_body() -> None:
+    # From the reference implementation in C. A change here would invalidate all stores and snapshots.
+    assert record_hash(1030, keys.RECORD_HEADER.pack(7, 1) + b'{"a":1}') == 0x8C9CD93CA563CF4A02EDF8B180A2DE64
+    assert (
+        record_hash(2**63 - 1, keys.RECORD_HEADER.pack(1, 2) + bytes(range(256)) * 9)
+        == 0x769FE175BE5C422E9383B99AD7419237
+    )
+
+
+def test_a_segment_has_the_sum_of_its_records() -> None:
+    records = [(1024 + n, n + 1, 1 + n % 2, b"x" * n * 40) for n in range(20)]
+    [(segment, _)] = encode_page(1, records)
+    hashes = (record_hash(position, keys.RECORD_HEADER.pack(*header) + text) for position, *header, text in records)
+    assert int.from_bytes(segment_checksum(1, segment)) == sum(hashes) % 2**128
+    assert segment_checksum(2, segment) != segment_checksum(1, segment)
+
+
+def test_a_store_has_no_checksums_before_the_first_step(replica: Replica) -> None:
+    add_people(replica, 3)
+    assert not replica.state.store.state.has_checksums
+    assert not list(replica.state.store.engine.scan(META, *keys.checksums_range(1)))
+
+
+def test_steps_survive_restarts_and_writes_on_both_sides(replica: Replica) -> None:
+    cluster = add_people(replica, 10)
+    for number in range(4):
+        assert not replica.state.store.state.has_checksums
+        changes = (update(cluster, position, body("Person", round=number)) for position in range(10))
+        replica.ok(entries.write(create("Person"), *changes), step(records=4), entries.write(create("Person")))
+        replica.reopen()
+        check(replica)
+        if replica.state.store.state.has_checksums:
+            break
+    assert replica.state.store.state.has_checksums
+    before = content(replica.state.store)
+    replica.ok(step())
+    assert content(replica.state.store) == before
+
+
+def test_a_step_ends_after_its_bytes(replica: Replica) -> None:
+    cluster = add_people(replica, 10)
+    replica.ok(step(size=1))
+    assert replica.state.store.state.checksummed_from == keys.RECORD.pack(1, cluster, 9)
+
+
+def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
+    replica.ok(step())
+    cluster = add_people(replica, 5)
+    imported = [(3, 2, body(n=3)), (2000, 1, body(n=4))]
+    for change in (
+        # The class has a plan now, so native code creates these.
+        entries.write(create("Person"), create("Person")),
+        entries.write(update(cluster, 0, body("Person", a=1)), update(cluster, 0, body("Person")), delete(cluster, 0)),
+        entries.write(create("Person"), update(cluster, 7, body("Person", a=1)), delete(cluster, 1)),
+        entries.new_database("copy", importing=True),
+        entries.alter(db.SchemaChange(create_cluster=db.RecordCluster(id=20, name="c")), database="copy"),
+        entries.write(fill(20, imported[0]), database="copy"),
+        entries.write(fill(20, *imported), fill(20, *imported), database="copy"),
+        command(publish_database=db.PublishDatabaseRequest(name="copy")),
+        entries.alter(db.SchemaChange(drop_class="Person")),
+        command(drop_database=db.DropDatabaseRequest(name="copy")),
+    ):
+        replica.ok(change)
+        check(replica)
+
+
+def test_a_failed_write_changes_no_checksum(replica: Replica) -> None:
+    cluster = add_people(replica, 2)
+    replica.ok(step())
+    replica.refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
+
+
+@settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(st.lists(COMMANDS | st.integers(1, 3).map(step), min_size=1, max_size=4), min_size=3, max_size=8))
+def test_checksums_follow_random_commands(log: list[list[Command]]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        replica = Replica(Path(directory))
+        try:
+            for commands in (*([first] for first in prelude()), [step(2)], *log, [step()]):
+                replica(*commands)
+                check(replica)
+        finally:
+            replica.state.close()
+
+
+def verification(index: int, diverged: tuple[int, ...] = (), cleared: tuple[int, ...] = ()) -> Command:
+    request = RecordVerificationRequest(index=index, diverged_nodes=diverged, cleared_nodes=cleared)
+    return command(record_verification=request)
+
+
+def test_only_a_later_checkpoint_clears_a_diverged_node(replica: Replica) -> None:
+    replica.ok(entries.adopt(1, 2, 3))
+    replica.ok(verification(1, diverged=(2, 9)))
+    replica.reopen()
+    replica.ok(verification(1, cleared=(2,)))
+    assert diverged_members(replica.state.store.state) == [2]
+    replica.ok(verification(3, cleared=(2,)))
+    assert diverged_members(replica.state.store.state) == []
+
+
+def test_one_voter_always_keeps_serving(replica: Replica) -> None:
+    replica.ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)))
+    assert replica.refused(verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"
+
+
+def test_removed_nodes_and_salvaged_clusters_are_not_diverged(replica: Replica) -> None:
+    replica.ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)), entries.change(remove=2))
+    assert diverged_members(replica.state.store.state) == [1]
+    replica.state.start_new_cluster(100, 2, Membership(nodes=[Membership.Node(node_id=1, address="n:1")]))
+    assert diverged_members(replica.state.store.state) == []
