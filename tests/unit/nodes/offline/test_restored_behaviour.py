@@ -156,9 +156,14 @@ class OriginalAndRestored(RuleBasedStateMachine):
             owner = next((owner.name for owner in definition.classes if cluster in owner.cluster_ids), None)
             self.apply(write(operation(cluster, position, owner), database=name))
 
-    @initialize(index=NEW_INDEXES)
-    def create_people(self, index: db.SchemaChange) -> None:
+    @initialize(
+        index=st.builds(new_index, st.just("A"), st.just("k"), INDEX_TYPES),
+        values=st.lists(KEYS, min_size=6, max_size=6),
+    )
+    def create_people(self, index: db.SchemaChange, values: list[str | None]) -> None:
         self.apply(entries.new_database(), alter(new_class("A"), new_class("B", super_classes=["A"])), alter(index))
+        # Class B has the higher record ids. So the last writer of a key often has the lower id.
+        self.insert("people", [(owner, {"k": key}) for owner, key in zip("BBBAAA", values, strict=True)])
 
     @rule(name=DATABASES, changes=st.lists(SCHEMA_CHANGES, min_size=1, max_size=3), together=st.booleans())
     def change_schema(self, name: str, changes: list[db.SchemaChange], together: bool) -> None:
