@@ -11,7 +11,7 @@ NEVER_INCLUDED = {
     "audit": "the audit log",
     "sessions": "client sessions. Clients connect again",
     "cluster": "members, lease, level and log time. The new cluster has its own",
-    "system": "the history of jobs, drills and policy runs (database `system`)",
+    "system": "past jobs, drills and policy runs, and decisions about snapshots of other clusters (database `system`)",
 }
 
 
