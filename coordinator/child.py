@@ -14,14 +14,15 @@ from pathlib import Path
 from quiesce import bound
 from quiesce.addresses import INTERNAL_OFFSET
 from quiesce.daemon.process import NOTIFY_SOCKET
+from quiesce.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 
 # `quiesce check` writes all its findings in one line.
 _LINE_BYTES = 16 << 20
 _KILL_S = 5.0
 _TAIL_BYTES = 4096
 _EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
-# The key of an encrypted repository, and the certificate of the coordinator.
-_INHERITED = frozenset(("QUIESCE_KEY_FILE", "QUIESCE_CERTIFICATES"))
+# The keys of repositories and the exemptions from encryption, and the certificate of the coordinator.
+_INHERITED = frozenset((KEY_FILE_VARIABLE, PLAIN_VARIABLE, "QUIESCE_CERTIFICATES"))
 
 
 class Child:

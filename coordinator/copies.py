@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,7 +16,8 @@ from dataclasses import replace
 import structlog
 
 from coordinator.backup.histories import Histories, HistoryDecisions
-from coordinator.repositories import BackgroundThreads
+from coordinator.known_repositories import KnownRepositories
+from coordinator.repositories import RepositoryThreads, lost_repository
 from coordinator.retention.keeper import SnapshotOwner
 from coordinator.schedule.policies import BackupPolicy, CopyState, RunKind
 from coordinator.schedule.scheduler import PolicyStore, keep_looking
@@ -30,7 +32,8 @@ from quiesce.errors import (
 )
 from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.repository import Repository, open_repository
-from quiesce.repository.copying import copy_snapshot
+from quiesce.repository.copying import copy_snapshot, open_copy_target
+from quiesce.repository.protection import Protection
 from quiesce.text import amount
 from quiesce.throttle import Throttle
 
@@ -70,6 +73,7 @@ class Copier:
     """Copies the snapshots of policies after each backup. A failure does not affect the backup, and is tried again.
 
     Args:
+        known: what the cluster remembers about its repositories.
         policies: the policies of the cluster.
         cluster_id: returns the cluster's id, or None before the cluster was reached.
         histories: says whether the cluster may add snapshots to a repository.
@@ -81,6 +85,7 @@ class Copier:
     def __init__(
         self,
         *,
+        known: KnownRepositories,
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
         histories: Histories,
@@ -88,6 +93,7 @@ class Copier:
         locate: Callable[[str], str],
         rate_limit: int = 0,
     ) -> None:
+        self._known = known
         self._policies = policies
         self._cluster_id = cluster_id
         self._histories = histories
@@ -95,7 +101,7 @@ class Copier:
         self._locate = locate
         self._limit = Throttle(rate_limit)
         # A slow site must not take the threads of backups.
-        self._threads = BackgroundThreads()
+        self._threads = RepositoryThreads(known)
         # One copy at a time for each repository, so that a site that hangs does not delay the others.
         self._running: dict[str, asyncio.Task[None]] = {}
         # When to try again after a failure, by policy and repository.
@@ -163,6 +169,31 @@ class Copier:
             del self._running[repository]
             self.wake()
 
+    async def _check_sites(self, source: str, target: str, *, first: bool) -> tuple[Protection, Protection]:
+        """Check both repositories, and return their protection. The `first` copy to a new address creates the target.
+
+        Raises:
+            RepositoryUnusable: a repository is missing or has changed, or the target is less protected than the source.
+        """
+        await self._known.load()
+        source_protection = await self._threads.use(source, lambda repository: repository.protection)
+        expected = self._known.expected(target)
+        lock_days = 0 if self._known.is_accepted(target) else source_protection.lock_days
+        create = first and not expected.id
+        remedy = f"let an administrator run `quiesce repository accept {shlex.quote(target)}`"
+
+        def open_target() -> Protection:
+            try:
+                return open_copy_target(target, lock_days, create=create, remedy=remedy, expected=expected).protection
+            except RepositoryMissing:
+                if create:
+                    raise
+                minimum = expected._replace(lock_days=max(expected.lock_days, lock_days))
+                raise lost_repository(target, minimum) from None
+
+        await self._known.remember(target, await self._threads.run(target, open_target))
+        return source_protection, self._known.expected(target)
+
     async def _copy_missing(self, policy: BackupPolicy, repository: str) -> tuple[CopyState, int]:
         """Return the new state, and the number of copied snapshots.
 
@@ -173,8 +204,8 @@ class Copier:
         """
         state = policy.copy_state(repository)
         source, target = self._locate(policy.spec.places[0]), self._locate(repository)
-        with contextlib.suppress(RepositoryMissing):
-            await self._histories.check(target, self._threads)
+        source_protection, target_protection = await self._check_sites(source, target, first=not state.snapshot_id)
+        await self._histories.check(target, self._threads)
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
         decisions = HistoryDecisions(abandoned_snapshots=(await self._histories.decisions()).abandoned_snapshots)
         owner = SnapshotOwner(self._cluster_id() or "", policy.spec.name, policy.spec.rules, decisions)
@@ -186,8 +217,8 @@ class Copier:
 
         def copy_next() -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
-            here = open_repository(source)
-            there = _open_target(target, here, new=not state.snapshot_id)
+            here = open_repository(source, expected=source_protection)
+            there = open_repository(target, expected=target_protection)
             for snapshot_id in missing(here, there, owner, state.index, known):
                 if snapshot_id in errors:
                     continue
@@ -215,20 +246,6 @@ class Copier:
             raise error
         done = CopyState(repository, policy.last_snapshot_id, last[1], last_success_ms=self._clock())
         return done, count
-
-
-def _open_target(address: str, source: Repository, *, new: bool) -> Repository:
-    """Open the repository for the copies. The first copy creates it, unless it would decrypt the snapshots for good."""
-    try:
-        return open_repository(address, create=new and source.encrypted is None)
-    except RepositoryMissing as error:
-        detail = "create it with `quiesce repository init`, because the snapshots are encrypted"
-        if not new:
-            detail = (
-                "this policy has copied snapshots there. If a file system is not mounted, mount it. To begin a new "
-                "repository, run `quiesce repository init`"
-            )
-        raise RepositoryMissing(repository=error.fields["repository"], detail=detail) from None
 
 
 def copied(policy: BackupPolicy, state: CopyState, count: int) -> BackupPolicy:

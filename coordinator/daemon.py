@@ -23,10 +23,11 @@ from coordinator.drills.drill import TimeLimits
 from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import Scratch, TemporaryCluster
 from coordinator.following import follow_cluster
+from coordinator.known_repositories import KnownRepositories
 from coordinator.leadership import Leadership, run_while_leading
 from coordinator.metrics import CoordinatorMetrics, RepositorySpaces, Seen
 from coordinator.missing import MissingSnapshots
-from coordinator.repositories import BackgroundThreads, Repositories, locate
+from coordinator.repositories import Repositories, RepositoryThreads, locate
 from coordinator.retention.keeper import Keeper
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
@@ -126,12 +127,13 @@ async def serve(config: CoordinatorConfig) -> None:
 
 async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None:
     """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
-    threads = BackgroundThreads()
 
     def place(repository: str) -> str:
         return locate(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator") as client:
+        known_repositories = KnownRepositories(client, config.repositories)
+        threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.for_restored_cluster)
         leadership = Leadership(
@@ -181,6 +183,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             grace_ms=config.garbage_grace_ms,
         )
         copier = Copier(
+            known=known_repositories,
             policies=policies,
             cluster_id=lambda: client.cluster_id,
             histories=jobs.histories,
@@ -188,7 +191,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             locate=place,
             rate_limit=config.copy_rate_limit,
         )
-        missing = MissingSnapshots(client, config.repositories, clock_ms)
+        missing = MissingSnapshots(client, known_repositories, clock_ms)
         jobs.on_ended.append(missing.wake)
 
         def succeeded() -> None:

@@ -7,18 +7,20 @@ leaves a note in the repository, whichever process and cluster it was. All other
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from functools import partial
 
 import msgspec
 import structlog
 
 from coordinator.documents import DocumentStore, StoredDocument, json_class
-from coordinator.repositories import BackgroundThreads
+from coordinator.known_repositories import KnownRepositories
+from coordinator.repositories import RepositoryThreads
 from coordinator.schedule.scheduler import keep_looking
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.repository import Repository, notes
+from quiesce.repository.protection import Protection
 from quiesce.text import time_text
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 
@@ -52,16 +54,17 @@ class MissingSnapshots:
 
     Args:
         client: the cluster.
-        repositories: the addresses in the configuration, by name.
+        known: the repositories. The cluster learns the protection of each at the first look.
         clock: returns Unix milliseconds.
     """
 
-    def __init__(self, client: AsyncClient, repositories: Mapping[str, str], clock: Callable[[], int]) -> None:
+    def __init__(self, client: AsyncClient, known: KnownRepositories, clock: Callable[[], int]) -> None:
         self._store = DocumentStore(client, json_class("Repository", SeenSnapshots, lambda one: one.location))
-        self._repositories = repositories
+        self._known = known
+        self._repositories = known.configured
         self._clock = clock
-        self._threads = BackgroundThreads()
-        self._awake = {location: asyncio.Event() for location in repositories.values()}
+        self._threads = RepositoryThreads(known)
+        self._awake = {location: asyncio.Event() for location in known.configured.values()}
         self._missing: dict[str, dict[str, int]] = {}
 
     def wake(self) -> None:
@@ -84,20 +87,22 @@ class MissingSnapshots:
             QuiesceError: the repository or the cluster cannot be used.
         """
 
-        def read(there: Repository) -> tuple[str, set[str], set[str]]:
+        def read(there: Repository) -> tuple[Protection, set[str], set[str]]:
             # Read the snapshots first, because a deletion writes its note before it removes the snapshot.
             snapshots = there.snapshot_ids()
-            return there.id, snapshots, {about for _, about in notes.deletions(there.objects).names()}
+            return there.protection, snapshots, {about for _, about in notes.deletions(there.objects).names()}
 
         # Read this first. If another coordinator stores snapshots meanwhile, the result of this look is refused.
         known = (await self._documents()).get(location)
+        await self._known.load()
         try:
-            repository_id, snapshots, deleted = await self._threads.use(location, read)
+            protection, snapshots, deleted = await self._threads.use(location, read)
         except RepositoryMissing:
             return LOOK_S  # the first backup creates it, and later ones fail
+        await self._known.remember(location, protection)
         before = known.value if known else None
-        if before is None or before.repository_id != repository_id:
-            before = SeenSnapshots(location, repository_id, [], {})
+        if before is None or before.repository_id != protection.id:
+            before = SeenSnapshots(location, protection.id, [], {})
         after = compare(before, snapshots, deleted, self._clock())
         for snapshot_id in after.missing.keys() - before.missing.keys():
             log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=location)

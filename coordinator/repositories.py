@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 import structlog
 
+from coordinator.known_repositories import KnownRepositories
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -18,16 +20,19 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryBusy,
     RepositoryMissing,
+    RepositoryUnusable,
     UnknownRepository,
 )
-from quiesce.paths import DEFAULT_REPOSITORY, shared_repository
+from quiesce.paths import DEFAULT_REPOSITORY, repository_place, shared_repository
 from quiesce.repository import Repository, VerifyStep, open_repository, verify_snapshot
+from quiesce.repository.protection import ANY_PROTECTION, Protection, check_protection, init_command
 from quiesce.repository.removal import held
 from quiesce.repository.summary import DrillRecord, put_drill, summarise, summarise_all
 from quiesce.snapshot import Manifest, decode_manifest
 from quiesce.snapshot.containers import MalformedObject
 from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.v1 import snapshot_pb2
+from quiesce.v1.node_pb2 import RepositoryProtection
 
 log = structlog.get_logger()
 
@@ -36,6 +41,8 @@ LIMIT = 16
 _RETRY_MS = 1_000
 # An answer that is only a warning is not worth a longer wait.
 _LOOK_S = 5.0
+# `quiesce doctor` waits five seconds for the status of all repositories.
+_STATUS_S = 3.0
 
 
 class BackgroundThreads:
@@ -78,9 +85,24 @@ class BackgroundThreads:
         threading.Thread(target=work, name="background", daemon=True).start()
         return await future
 
+
+class RepositoryThreads(BackgroundThreads):
+    """Threads for calls to repositories. They open only the repositories that the cluster remembers."""
+
+    def __init__(self, known: KnownRepositories) -> None:
+        super().__init__()
+        self.known = known
+
     async def use(self, location: str, call: Callable[[Repository], Result]) -> Result:
-        """Call `call` with the repository at a location, and return its result. Raises the errors of `run`."""
-        return await self.run(location, lambda: call(_open(location)))
+        """Call `call` with the repository at a location, and return its result.
+
+        Raises:
+            RepositoryChanged: it is not the repository that the cluster remembers.
+            RepositoryBusy: as in `run`.
+        """
+        await self.known.refresh()
+        expected = self.known.expected(location)
+        return await self.run(location, lambda: call(_open(location, expected)))
 
 
 Result = TypeVar("Result")
@@ -106,32 +128,73 @@ class Repositories:
     """
 
     def __init__(
-        self, threads: BackgroundThreads, policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None
+        self, threads: RepositoryThreads, policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None
     ) -> None:
         self._threads = threads
+        self.known = threads.known
         # Many slow calls of clients must not make a backup fail. So backups have threads of their own.
         self._backup_threads = BackgroundThreads()
         self._policies = policies
+        # A configuration may have more repositories than there are threads.
+        self._status_slots = asyncio.Semaphore(LIMIT // 2)
 
     async def check_writable(self, location: str, *, create: bool = True) -> None:
-        """Check that a repository is writable. If it does not exist and `create` is set, create it.
+        """Check that a repository is the known one and is writable. The cluster remembers a new repository.
+
+        With `create`, a missing repository is created, with at least the protection that the cluster expects there.
 
         Raises:
-            RepositoryMissing: it does not exist, and `create` is not set.
+            RepositoryMissing: it does not exist, and `create` is not set or it must be encrypted.
+            RepositoryChanged, RepositoryNotEncrypted: it lacks the expected protection.
             RepositoryUnusable, RepositoryFull: it is not writable.
         """
+        await self.known.load()
+        expected = self.known.expected(location)
 
-        def check() -> None:
-            _open(location, create=create).objects.check_writable()
+        def check() -> tuple[Protection, bool]:
+            try:
+                repository, created = _open(location, expected), False
+            except RepositoryMissing:
+                if not create:
+                    raise lost_repository(location, expected) from None
+                repository, created = _open(location, expected._replace(id=""), create=True), True
+            repository.objects.check_writable()
+            return repository.protection, created
 
+        actual, created = await self._backup_threads.run(location, check)
+        await self.known.remember(location, actual, replace=created)
+
+    async def status(self, name: str, location: str) -> snapshot_pb2.RepositoryStatus:
+        """Return the expected and the actual protection of a repository, and the error if it is refused."""
+        expected = self.known.expected(location)
+        status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
         try:
-            await self._backup_threads.run(location, check)
-        except RepositoryMissing as error:
-            detail = (
-                "this cluster has published snapshots there. If a file system is not mounted, mount it. To begin a new "
-                "repository, run `quiesce backup --create-repository`"
-            )
-            raise RepositoryMissing(repository=error.fields["repository"], detail=detail) from None
+            try:
+                async with self._status_slots, asyncio.timeout(_STATUS_S):
+                    actual = await self._threads.run(location, lambda: _open(location, ANY_PROTECTION).protection)
+            except TimeoutError:
+                detail = f"it did not answer within {_STATUS_S:g} s"
+                raise RepositoryUnusable(repository=location, detail=detail) from None
+            except RepositoryMissing:
+                if expected.id:
+                    raise lost_repository(location, expected) from None
+                raise
+            status.actual.CopyFrom(actual.to_message())
+            check_protection(repository_place(location), actual, expected)
+        except QuiesceError as error:
+            status.error_reason = error.reason()
+            status.error_fields.update(error.fields)
+        return status
+
+    async def accept(self, location: str, actual: Protection) -> None:
+        """Make the cluster remember the repository that is at an address now.
+
+        Raises:
+            RepositoryChanged: its protection is not `actual`.
+            RepositoryUnusable: the coordinator cannot open it.
+        """
+        await self._threads.run(location, lambda: _open(location, actual))
+        await self.known.remember(location, actual, accept=True)
 
     async def publish(
         self,
@@ -149,6 +212,7 @@ class Repositories:
             SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
         """
         policies = await self._known_policies()
+        expected, repositories = self.known.expected(location), self.known.for_restored_cluster()
 
         def publish() -> None:
             manifest = msgspec.structs.replace(drafted(draft), **origin.history)
@@ -156,7 +220,8 @@ class Repositories:
                 raise LeaseLost(epoch=manifest.log_position.epoch)
             position = manifest.log_position
             said = {str(node): content_id for node, content_id in replica_content_ids.items()}
-            _open(location).publish_manifest(
+            manifest = msgspec.structs.replace(manifest, repositories=repositories)
+            _open(location, expected).publish_manifest(
                 msgspec.structs.replace(
                     manifest,
                     log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
@@ -186,7 +251,8 @@ class Repositories:
         Raises:
             RepositoryFull, RepositoryUnusable: it is unknown whether the snapshot is published.
         """
-        return await self._backup_threads.run(location, lambda: _open(location).withdraw(snapshot_id, why))
+        expected = self.known.expected(location)
+        return await self._backup_threads.run(location, lambda: _open(location, expected).withdraw(snapshot_id, why))
 
     async def list(self, location: str) -> list[snapshot_pb2.SnapshotSummary]:
         """Return the snapshots, oldest first. Those with a damaged manifest come before them."""
@@ -210,6 +276,10 @@ class Repositories:
     async def manifest(self, location: str, snapshot_id: str) -> Manifest:
         """Return the manifest of a snapshot; see `Repository.find`."""
         return await self._threads.use(location, lambda repository: repository.find(snapshot_id))
+
+    async def protection(self, location: str) -> RepositoryProtection:
+        """Check a repository, and return its protection. A node that restores from it must find the same."""
+        return await self._threads.use(location, lambda repository: repository.protection.to_message())
 
     async def lock_days(self, location: str) -> int:
         """Return for how many days a repository locks its snapshots. 0: for none, or it cannot be read now."""
@@ -279,9 +349,19 @@ def drafted(draft: bytes) -> Manifest:
         raise QuiesceError(detail=f"the worker sent an invalid manifest: {error}") from error
 
 
-def _open(location: str, *, create: bool = False) -> Repository:
+def lost_repository(location: str, expected: Protection) -> RepositoryMissing:
+    """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
+    detail = (
+        "this cluster has used a repository there. If a file system is not mounted, mount it. To begin a new "
+        f"repository, run `{init_command(repository_place(location), expected)}`, and then "
+        f"`quiesce repository accept {shlex.quote(location)}`"
+    )
+    return RepositoryMissing(repository=location, detail=detail)
+
+
+def _open(location: str, expected: Protection, *, create: bool = False) -> Repository:
     """Open a repository. Raises UnsupportedAddress if its address has another meaning on other machines."""
-    return open_repository(shared_repository(location), create=create)
+    return open_repository(shared_repository(location), create=create, expected=expected)
 
 
 def _unprotected(error: QuiesceError) -> None:

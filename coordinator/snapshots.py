@@ -27,6 +27,7 @@ from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceE
 # ruff: noqa: N802, ARG002
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.repository import Repository, VerifyStep, notes
+from quiesce.repository.protection import Protection
 from quiesce.repository.removal import keep_enough, pin, pin_reasons, remove_snapshot, unpin
 from quiesce.rpc import page
 from quiesce.rpc.access import require_right
@@ -136,6 +137,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         manifest = await self._repositories.manifest(location, named(request.snapshot_id))
         wanted = node_pb2.RestoreNodeRequest(
             repository=location,
+            protection=await self._repositories.protection(location),
             snapshot_id=manifest.snapshot_id,
             cluster_id=new_cluster_id(),
             members=request.members,
@@ -256,6 +258,29 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         location = self._locate(request.repository)
         count = await self._threads.use(location, lambda there: unpin(there, named(request.snapshot_id)))
         return snapshot_pb2.UnpinSnapshotResponse(pins=count)
+
+    async def ListRepositories(
+        self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
+    ) -> snapshot_pb2.ListRepositoriesResponse:
+        """Return the protection of the repositories."""
+        await self._repositories.known.load()
+        selected = self._locate(request.repository) if request.repository else None
+        configured = self._repositories.known.configured.items()
+        statuses = (
+            self._repositories.status(name, address) for name, address in configured if selected in (None, address)
+        )
+        listed, token = page(request, await asyncio.gather(*statuses), lambda status: status.name)
+        return snapshot_pb2.ListRepositoriesResponse(repositories=listed, next_page_token=token)
+
+    async def AcceptRepository(
+        self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context
+    ) -> snapshot_pb2.RepositoryStatus:
+        """Make the cluster remember the repository that is at an address now."""
+        if not request.id:
+            raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
+        location = self._locate(request.repository)
+        await self._repositories.accept(location, Protection(request.id, request.encrypted, request.lock_days))
+        return await self._repositories.status(request.repository, location)
 
 
 def _other_snapshots(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:

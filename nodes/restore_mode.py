@@ -68,6 +68,8 @@ async def await_restore(
 
 def _loader(config: NodeConfig, data: DataDirectory) -> Load:
     from nodes.offline.restore import restore_into
+    from quiesce.repository import open_repository
+    from quiesce.repository.protection import Protection
 
     def load(
         identity: Identity, request: node_pb2.RestoreNodeRequest, progress: Callable[[node_pb2.RestoreProgress], None]
@@ -76,7 +78,7 @@ def _loader(config: NodeConfig, data: DataDirectory) -> Load:
         initial_members(identity, config.members)
         return restore_into(
             data.path,
-            request.repository,
+            open_repository(request.repository, expected=Protection.from_message(request.protection)),
             request.snapshot_id,
             identity.node_id,
             identity.cluster_id,

@@ -472,8 +472,33 @@ class RepositoryLocked(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
     """Repository {repository} is encrypted: {detail}. Set QUIESCE_KEY_FILE to a file that contains one of its keys."""
 
 
+class RepositoryNotEncrypted(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} is not encrypted, but QUIESCE_KEY_FILE is set. If it was encrypted before, it has been
+    replaced: do not trust its snapshots. To use it without encryption, set QUIESCE_PLAIN_REPOSITORIES={address} for
+    each process that has a key.
+    """
+
+
+class RepositoryChanged(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} has changed: it was {expected}, and is now {actual}. Find out who changed it. If the
+    change is intended, an administrator runs `quiesce repository accept {address}`.
+    """
+
+
+class CopyLessProtected(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} locks snapshots for {actual} days, but the source of the copy for {expected} days. Copy
+    to a bucket with the same locks, or {remedy}.
+    """
+
+
 class NodeCannotWrite(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
     """Node {node_id} cannot write to the repository, but the coordinator can: {detail}."""
+
+
+class NodeRefusesRepository(NodeCannotWrite, status=Status.FAILED_PRECONDITION):
+    """Node {node_id} refuses the repository, although the coordinator accepts it. Check that all nodes and coordinators
+    have the same QUIESCE_KEY_FILE and QUIESCE_PLAIN_REPOSITORIES. The node reports: {detail}.
+    """
 
 
 class SnapshotNotLocked(QuiesceError, status=Status.FAILED_PRECONDITION):

@@ -13,7 +13,7 @@ from quiesce.rpc.tls import RENEW_MS
 from quiesce.text import rfc3339
 from quiesce.v1.backup_pb2 import Job
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
-from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus
+from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus, RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 
 # The fields that are points in time. Other fields in milliseconds are durations.
@@ -59,7 +59,14 @@ def summary_facts(summary: SnapshotSummary) -> dict[str, Any]:
         "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
         "cluster_name",
     )  # fmt: skip
+    if summary.HasField("protection"):
+        found |= protection_facts(summary.protection)
     return {**found, "log_position": fields(summary.log_position, "term", "index", "time_ms")}
+
+
+def protection_facts(protection: RepositoryProtection) -> dict[str, Any]:
+    """Return the encryption and the locks of a repository in their JSON form."""
+    return fields(protection, "encrypted", "lock_days")
 
 
 def impact_facts(impact: ClientImpact) -> dict[str, Any]:

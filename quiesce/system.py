@@ -14,6 +14,8 @@ from quiesce.v1.database_pb2 import (
 SYSTEM = "system"
 # The class of the policies, and the property that holds their names. A restore writes these documents, too.
 POLICY, POLICY_KEY = "Policy", "name"
+# The same for what the cluster remembers about its repositories.
+PROTECTION, PROTECTION_KEY = "Protection", "location"
 
 
 def document_class(name: str, key: str) -> list[SchemaChange]:

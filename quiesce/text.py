@@ -163,3 +163,9 @@ def printable(text: str) -> str:
 def one_line(text: str) -> str:
     """Escape text for one cell of a table or one line of a log. Line feeds and tabs are escaped as well."""
     return printable(text).replace("\n", "\\n").replace("\t", "\\t")
+
+
+def protection_text(encrypted: bool, lock_days: int) -> str:
+    """Return the protection of a repository, such as `encrypted, locked for 30 days`."""
+    locks = f"locked for {amount(lock_days, 'days')}" if lock_days else "not locked"
+    return f"{'encrypted' if encrypted else 'not encrypted'}, {locks}"

@@ -19,6 +19,7 @@ from quiesce.errors import (
     DamagedStore,
     NoCheckpoint,
     NodeCannotWrite,
+    NodeRefusesRepository,
     NoLeader,
     QuiesceError,
     Scope,
@@ -31,6 +32,7 @@ from quiesce.v1.node_pb2 import (
     SERVING_STATE_SERVING,
     Member,
     NodeStatus,
+    RepositoryProtection,
     ServingState,
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
@@ -81,7 +83,9 @@ async def majority_clock_ms(nodes: Admin) -> int:
     return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
 
 
-async def nodes_without_access(nodes: Admin, repository: str, node_id: int) -> list[tuple[int, NodeCannotWrite]]:
+async def nodes_without_access(
+    nodes: Admin, repository: str, protection: RepositoryProtection, node_id: int
+) -> list[tuple[int, NodeCannotWrite]]:
     """Return the nodes that cannot write to a repository, each with its error.
 
     `node_id` is the only node to ask; 0: all that may upload. A node counts only if it says so.
@@ -89,11 +93,12 @@ async def nodes_without_access(nodes: Admin, repository: str, node_id: int) -> l
 
     Raises:
         NodeCannotWrite: no node can.
+        NodeRefusesRepository: a node finds the repository unprotected. Another node must not write there instead.
     """
 
     async def ask(node: int) -> NodeCannotWrite | None:
         try:
-            await nodes.check_repository(node, repository)
+            await nodes.check_repository(node, repository, protection=protection)
         except NodeCannotWrite as error:
             return error
         except QuiesceError as error:
@@ -107,6 +112,9 @@ async def nodes_without_access(nodes: Admin, repository: str, node_id: int) -> l
     asked = [r.node_id for r in replicas if r.healthy and (r.node_id == node_id or not (node_id or r.nobackup))]
     answers = await asyncio.gather(*map(ask, asked))
     refused = [(node, error) for node, error in zip(asked, answers, strict=True) if error is not None]
+    for _, error in refused:
+        if isinstance(error, NodeRefusesRepository):
+            raise error
     if refused and len(refused) == len(asked):
         raise refused[0][1]
     return refused

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from coordinator.backup.model import BackupJob
 from coordinator.documents import DocumentStore, json_class
-from coordinator.repositories import BackgroundThreads
+from coordinator.known_repositories import KnownRepositories
+from coordinator.repositories import RepositoryThreads
 from coordinator.runs import RunHistory
 from quiesce.client import AsyncClient
 from quiesce.errors import HistoryConflict, InvalidRequest, SeveralClusters, UnknownSnapshot
@@ -95,17 +96,17 @@ class Histories:
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: RunHistory[BackupJob]) -> None:
+    def __init__(self, client: AsyncClient, jobs: RunHistory[BackupJob], known: KnownRepositories) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)
-        self._threads = BackgroundThreads()
+        self._threads = RepositoryThreads(known)
 
     async def decisions(self) -> HistoryDecisions:
         """Return what operators have decided."""
         return next((entry.value for entry in await self._store.load()), HistoryDecisions())
 
-    async def check(self, location: str, threads: BackgroundThreads | None = None) -> None:
+    async def check(self, location: str, threads: RepositoryThreads | None = None) -> None:
         """Check that the cluster may add snapshots to a repository. Callers other than backups bring their `threads`.
 
         Raises:
@@ -127,7 +128,7 @@ class Histories:
             option=f"--repository {shlex.quote(location)}",
         )
 
-    async def confirm_new(self, location: str, threads: BackgroundThreads, *, dry_run: bool) -> list[Manifest]:
+    async def confirm_new(self, location: str, threads: RepositoryThreads, *, dry_run: bool) -> list[Manifest]:
         """Accept the snapshots that `check` refuses as another history, and return them. They are not changed."""
         lineage, conflicts = await self._compare(location, threads)
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
@@ -142,7 +143,7 @@ class Histories:
             )
         return conflicts
 
-    async def find_other(self, location: str, threads: BackgroundThreads, selector: str) -> tuple[list[Manifest], bool]:
+    async def find_other(self, location: str, threads: RepositoryThreads, selector: str) -> tuple[list[Manifest], bool]:
         """Return the snapshots of one other cluster, and whether all of them are in the history of this one.
 
         Raises:
@@ -189,7 +190,7 @@ class Histories:
     async def _lineage(self) -> Lineage:
         return Lineage.reported(await self._client.admin.members())
 
-    async def _compare(self, location: str, threads: BackgroundThreads) -> tuple[Lineage, list[Manifest]]:
+    async def _compare(self, location: str, threads: RepositoryThreads) -> tuple[Lineage, list[Manifest]]:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
         manifests, lineage = await _read_manifests(location, threads), await self._lineage()
         decisions = await self._change(lambda stored: inherit_decisions(stored, manifests, lineage))
@@ -215,6 +216,6 @@ class Histories:
         return after
 
 
-async def _read_manifests(location: str, threads: BackgroundThreads) -> list[Manifest]:
+async def _read_manifests(location: str, threads: RepositoryThreads) -> list[Manifest]:
     # The cluster of a damaged manifest is unknown. Backups must continue, because they repair the repository.
     return await threads.use(location, lambda repository: repository.list_snapshots(lambda _: None))

@@ -95,7 +95,7 @@ class Jobs:
         self._client = client
         self._nodes = client.admin
         self._history = RunHistory(client, JOBS, kept=KEPT)
-        self.histories = Histories(client, self._history)
+        self.histories = Histories(client, self._history, repositories.known)
         self._repositories = repositories
         self._leadership = leadership
         self._timeouts = timeouts
@@ -130,6 +130,8 @@ class Jobs:
     async def _resume_all(self) -> None:
         while True:
             try:
+                # No job, retention or copy runs before this coordinator knows which repositories to expect.
+                await self._repositories.known.load()
                 await self._history.ensure()
                 entries = await self._history.latest()
                 await self._history.prune(entries)
@@ -307,6 +309,8 @@ class Jobs:
     ) -> tuple[BackupJob, list[BackupEffect]]:
         entries = await self._history.latest()
         await self._history.prune(entries)
+        await self._repositories.known.load()
+        used = bool(self._repositories.known.expected(repository).id) or _published(entries, repository)
         request = BackupRequest(
             job_id=job_id,
             repository=repository,
@@ -318,7 +322,7 @@ class Jobs:
             policy=policy,
             manual_run=manual_run,
             drain=drain_of(wanted.drain),
-            create_repository=wanted.create_repository or not _published(entries, repository),
+            create_repository=wanted.create_repository or not used,
             request_id=wanted.request_id,
             digest=_digest(wanted) if wanted.request_id else "",
         )

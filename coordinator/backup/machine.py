@@ -33,7 +33,16 @@ from quiesce.text import duration_text
 # Errors during a change of leader. The cluster is surveyed again until the step's deadline.
 _LEADER_CHANGES = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE"})
 # After these errors the manifest was certainly not written. After any other error it may have been.
-_NOT_PUBLISHED = frozenset({"LEASE_LOST", "SNAPSHOT_EXISTS", "REPOSITORY_FULL", "JOB_TAKEN_OVER"})
+_NOT_PUBLISHED = frozenset(
+    {
+        "LEASE_LOST",
+        "SNAPSHOT_EXISTS",
+        "REPOSITORY_FULL",
+        "REPOSITORY_CHANGED",
+        "REPOSITORY_NOT_ENCRYPTED",
+        "JOB_TAKEN_OVER",
+    }
+)
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
     "Check `quiesce snapshots` later"

@@ -126,7 +126,7 @@ class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     # Whether an operator started this run of the policy.
     manual_run: bool = False
     drain: Drain = Drain.AUTO
-    # Create the repository if it does not exist. False if an earlier backup has published a snapshot there: an empty
+    # Create the repository if it does not exist. False if the cluster has used a repository there: an empty
     # directory is then a missing mount.
     create_repository: bool = True
     # The id that the caller gave the request, and a digest of the whole request. Empty: the caller gave no id.

@@ -262,7 +262,8 @@ class BackupRunner:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
                 await self._histories.check(repository)
-                refused = await cluster.nodes_without_access(self._nodes, repository, node_id)
+                protection = self._repositories.known.expected(repository).to_message()
+                refused = await cluster.nodes_without_access(self._nodes, repository, protection, node_id)
                 return effects.RepositoryReady(ticket, tuple((node, Failure.of(error)) for node, error in refused))
             case effects.SurveyCluster(pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
@@ -441,6 +442,7 @@ class BackupRunner:
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
             repository=effect.repository,
+            protection=self._repositories.known.expected(effect.repository).to_message(),
             databases=effect.databases,
             rate_limit=pacer.rate,
             fence=self._fence(effect.epoch),

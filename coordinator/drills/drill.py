@@ -247,11 +247,14 @@ class RunningDrill:
         cluster, repository = self._cluster, self.drill.repository
         manifest = await self._step(DrillStep.CHOOSE, self._repositories.manifest(repository, self.drill.snapshot_id))
         self._set(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
+        protection = self._repositories.known.expected(repository).to_message()
         await self._step(DrillStep.START, cluster.start(manifest))
         try:
             restored = await self._step(
                 DrillStep.RESTORE,
-                cluster.restore(repository, manifest.snapshot_id, lambda restore: self._advance(restore=restore)),
+                cluster.restore(
+                    repository, protection, manifest.snapshot_id, lambda restore: self._advance(restore=restore)
+                ),
             )
         except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:
             raise SnapshotRejected(error) from error

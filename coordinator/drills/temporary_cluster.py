@@ -33,7 +33,7 @@ from quiesce.snapshot import Manifest
 from quiesce.snapshot.history import new_cluster_id
 from quiesce.system import SYSTEM
 from quiesce.text import size_text
-from quiesce.v1.node_pb2 import Member, RestoreNodeRequest, RestoreProgress
+from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
 
 _LOCK = "drills.lock"
 # Remove only directories with this prefix: the user may have named a directory with other files in it.
@@ -193,7 +193,11 @@ class TemporaryCluster:
             self._children.remove(node)
 
     async def restore(
-        self, repository: str, snapshot_id: str, advance: Callable[[RestoreProgress], None]
+        self,
+        repository: str,
+        protection: RepositoryProtection,
+        snapshot_id: str,
+        advance: Callable[[RestoreProgress], None],
     ) -> RestoreProgress:
         """Load the snapshot, and return the last progress of the node.
 
@@ -202,6 +206,7 @@ class TemporaryCluster:
         """
         wanted = RestoreNodeRequest(
             repository=repository,
+            protection=protection,
             snapshot_id=snapshot_id,
             cluster_id=new_cluster_id(),
             members=[Member(node_id=_NODE_ID, address=self._address)],

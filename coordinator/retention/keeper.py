@@ -16,7 +16,7 @@ from typing import TypeVar
 import structlog
 
 from coordinator.backup.histories import HistoryDecisions
-from coordinator.repositories import BackgroundThreads
+from coordinator.repositories import RepositoryThreads
 from coordinator.retention.planning import Decision, Kept, plan
 from coordinator.schedule.policies import BackupPolicy, Rules, RunKind
 from coordinator.schedule.scheduler import PolicyStore, keep_looking
@@ -166,7 +166,7 @@ class Keeper:
         policies: PolicyStore,
         cluster_id: Callable[[], str | None],
         decisions: Callable[[], Awaitable[HistoryDecisions]],
-        threads: BackgroundThreads,
+        threads: RepositoryThreads,
         clock: Callable[[], int],
         cluster_clock: Callable[[], Awaitable[int]],
         locate: Callable[[str], str],

@@ -58,9 +58,8 @@ from quiesce.snapshot import (
     digest,
 )
 from quiesce.snapshot.history import Lineage, new_cluster_id
-from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, allocation_of
-from quiesce.system import POLICY, POLICY_KEY, SYSTEM, document_class
+from quiesce.system import POLICY, POLICY_KEY, PROTECTION, PROTECTION_KEY, SYSTEM, document_class
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 
@@ -152,10 +151,10 @@ def load_store(
     loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1)
     try:
         load.run(loader)
-        if manifest.policies is not None:
+        if manifest.policies is not None or manifest.repositories:
             # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
             used_ids = {database.id for database in manifest.databases}
-            load_policies(loader, manifest.policies, min(set(range(1, len(used_ids) + 2)) - used_ids))
+            load_system_database(loader, manifest, min(set(range(1, len(used_ids) + 2)) - used_ids))
         load.indexed(0)
         load.indexed(loader.finish(index, term, load.indexed, load.key_owners))
     except BaseException as error:
@@ -396,28 +395,32 @@ class RecordLoader(Protocol):
         """Store records, sorted by position."""
 
 
-def load_policies(loader: StoreLoader, policies: Sequence[PolicyDocument], database_id: int) -> None:
-    """Create the database `system` with these documents.
+def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: int) -> None:
+    """Create the database `system` with the policies and the known repositories.
 
     Args:
         loader: has loaded the databases of the snapshot.
-        policies: the documents.
+        manifest: has the documents.
         database_id: an id that no database of the snapshot has.
 
     Raises:
-        InvalidDocument: a policy is not a valid document.
+        InvalidDocument: a document is not valid.
     """
+    classes: list[tuple[str, str, Sequence[msgspec.Struct]]] = [(POLICY, POLICY_KEY, manifest.policies or [])]
+    if manifest.repositories:
+        classes.append((PROTECTION, PROTECTION_KEY, manifest.repositories))
     made = new_database(SYSTEM, database_id, importing=False)
-    changes = document_class(POLICY, POLICY_KEY)
+    changes = [change for name, key, _ in classes for change in document_class(name, key)]
     database = change_schema(made.message, changes, next_cluster=made.next_cluster, next_index=made.next_index).message
     loader.add_database(database)
-    [cluster] = next(one.cluster_ids for one in database.classes if one.name == POLICY)
-    documents = [create(msgspec.structs.asdict(policy), class_name=POLICY).create for policy in policies]
-    records = [
-        (keys.RECORD.pack(database_id, cluster, position), keys.RECORD_HEADER.pack(1, one.kind) + one.body)
-        for position, one in enumerate(documents)
-    ]
-    loader.load_records(database_id, cluster, [records] if records else [])
+    for name, _, values in classes:
+        [cluster] = next(one.cluster_ids for one in database.classes if one.name == name)
+        documents = [create(msgspec.structs.asdict(value), class_name=name).create for value in values]
+        records = [
+            (keys.RECORD.pack(database_id, cluster, position), keys.RECORD_HEADER.pack(1, one.kind) + one.body)
+            for position, one in enumerate(documents)
+        ]
+        loader.load_records(database_id, cluster, [records] if records else [])
 
 
 def restore_cluster(

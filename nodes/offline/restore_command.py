@@ -21,14 +21,15 @@ from quiesce.cli.options import (
     without_address,
 )
 from quiesce.cli.output import Output, StagedProgress, pass_output
-from quiesce.cli.texts import show_restore
+from quiesce.cli.texts import show_restore, summary_protection
 from quiesce.errors import InvalidConfiguration, InvalidRequest
+from quiesce.facts import protection_facts
 from quiesce.paths import past_repository
 from quiesce.snapshot import Manifest, decode_manifest
 from quiesce.snapshot.history import Lineage
 from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.snapshot.omissions import NEVER_INCLUDED, omissions
-from quiesce.text import amount, one_line
+from quiesce.text import amount, one_line, protection_text
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress
 
 
@@ -183,13 +184,15 @@ def _restore_here(
         "coordinator": layout.coordinator,
         "policies": _policy_names(report.manifest.policies),
         "left_out": _left_out(report.manifest, exclusions),
+        **protection_facts(opened.protection.to_message()),
     }
     text = (
         f"Restored snapshot {report.manifest.snapshot_id}: {amount(report.records, 'records')}, read back and "
         f"compared.\nCluster {layout.cluster_name} of {amount(count, 'nodes')} created in {data}.\n"
         f"Start it: quiesce up --data {data}\n"
         f"{_policies_text(report.manifest.policies)}\n"
-        f"{_left_out_text(report.manifest, exclusions)}"
+        f"{_left_out_text(report.manifest, exclusions)}\n"
+        f"Protection of the repository: {protection_text(opened.protection.encrypted, opened.protection.lock_days)}."
     )
     output.result(facts, text)
 
@@ -224,6 +227,9 @@ def _restore_there(
         f"Restored snapshot {found.id}: {amount(records, 'records')} on each of {format_members(members)}.\n"
         f"{_policies_text(policies)}\n{_left_out_text(manifest, exclusions)}"
     )
+    if found.HasField("protection"):
+        facts |= protection_facts(found.protection)
+        text += f"\nProtection of the repository: {summary_protection(found)}."
     output.result(facts, text)
 
 

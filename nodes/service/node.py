@@ -26,6 +26,7 @@ from nodes.state.leases import SOFT_DRAIN_LEVEL
 from quiesce.daemon.metrics import gauge, single
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.limits import DRAIN_WATCHES
+from quiesce.repository.protection import Protection
 from quiesce.rpc.measurements import ClientLatencies
 from quiesce.rpc.tls import certificate_expires_s
 from quiesce.text import clock_ms
@@ -207,7 +208,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     ) -> node_pb2.CheckRepositoryResponse:
         """Check that this node can write to a repository."""
         self.calls.check_cluster(context)
-        await self.snapshots.check_repository(request.repository)
+        await self.snapshots.check_repository(request.repository, Protection.from_message(request.protection))
         return node_pb2.CheckRepositoryResponse()
 
     async def TakeSnapshot(

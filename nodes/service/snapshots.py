@@ -24,6 +24,7 @@ from nodes.worker.process import (
     Report,
     WorkerProcess,
     checkpoint_arguments,
+    protection_arguments,
     repository_arguments,
 )
 from quiesce.daemon.traces import traced
@@ -33,13 +34,17 @@ from quiesce.errors import (
     LeaseLost,
     NoCheckpoint,
     NodeCannotWrite,
+    NodeRefusesRepository,
     QuiesceError,
+    RepositoryChanged,
     RepositoryMissing,
+    RepositoryNotEncrypted,
     SnapshotWorkerFailed,
 )
 from quiesce.failpoints import reach
 from quiesce.paths import shared_repository
 from quiesce.repository import open_repository
+from quiesce.repository.protection import ANY_PROTECTION, Protection
 from quiesce.v1 import node_pb2
 from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
@@ -129,11 +134,12 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         self._used: LeaseId | None = None
         self._checking = False
 
-    async def check_repository(self, repository: str) -> None:
+    async def check_repository(self, repository: str, expected: Protection = ANY_PROTECTION) -> None:
         """Check that this node can write to a repository.
 
         Raises:
             NodeCannotWrite: it cannot, or an earlier check has not ended. A file system may hang for ever.
+            NodeRefusesRepository: the repository lacks the expected protection, or the encryption that this node needs.
         """
         if self._checking:
             detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
@@ -147,14 +153,15 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
                 result.set_result(error)
 
         def check() -> None:
-            error = _trial_write(repository)
+            error = _trial_write(repository, expected)
             with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
                 loop.call_soon_threadsafe(end, error)
 
         self._checking = True
         threading.Thread(target=check, name="repository", daemon=True).start()
         if (error := await result) is not None:
-            raise NodeCannotWrite(
+            refused = isinstance(error, RepositoryChanged | RepositoryNotEncrypted)
+            raise (NodeRefusesRepository if refused else NodeCannotWrite)(
                 node_id=self._node_id, repository=repository, detail=error.message().removesuffix(".")
             ) from error
 
@@ -173,6 +180,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         arguments = [
             *self._checkpoint_arguments(request.epoch),
             f"--snapshot-id={request.snapshot_id}",
+            *protection_arguments(request.protection),
             *repository_arguments(request.repository, request.databases, request.rate_limit),
         ]
         async with self._starting:
@@ -347,10 +355,10 @@ class WorkerRate:
             del self._workers[worker]
 
 
-def _trial_write(repository: str) -> QuiesceError | None:
+def _trial_write(repository: str, expected: Protection) -> QuiesceError | None:
     """Write something to a repository and remove it. Return the error if that fails."""
     try:
-        open_repository(shared_repository(repository)).objects.check_writable()
+        open_repository(shared_repository(repository), expected=expected).objects.check_writable()
     except RepositoryMissing:
         detail = "this machine has no repository there. Mount the same file system as on the coordinator's machine"
         return RepositoryMissing(repository=repository, detail=detail)

@@ -30,6 +30,7 @@ from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, chosen,
 from quiesce.errors import ChecksumMismatch, QuiesceError
 from quiesce.repository import open_repository
 from quiesce.repository.garbage import Writing
+from quiesce.repository.protection import Protection
 from quiesce.snapshot import ManifestPosition, encode_manifest
 from quiesce.text import clock_ms, printable
 from quiesce.throttle import Throttle
@@ -99,6 +100,9 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m nodes.worker", description=__doc__)
     parser.add_argument("--checkpoint", type=Path, required=True)
     parser.add_argument("--repository", required=True)
+    parser.add_argument("--repository-id", default="", help="refuse a repository with another id")
+    parser.add_argument("--encrypted", action="store_true", help="refuse a plain repository")
+    parser.add_argument("--lock-days", type=int, default=0, help="refuse a repository without these locks")
     parser.add_argument("--snapshot-id", default="")
     parser.add_argument("--content-id-only", action="store_true", help="upload nothing")
     parser.add_argument("--cluster-id", required=True)
@@ -146,7 +150,8 @@ def _compute_content_id(
 def _run(asked: argparse.Namespace, lines: ProgressLines, limit: YieldingThrottle, cache: CheckpointCache) -> None:
     started_ms = clock_ms()
     log_position = ManifestPosition(asked.log_term, asked.log_index, asked.log_time_ms, asked.epoch)
-    repository = open_repository(asked.repository, clients_wait=limit.node.serves_clients)
+    expected = Protection(asked.repository_id, asked.encrypted, asked.lock_days)
+    repository = open_repository(asked.repository, expected=expected, clients_wait=limit.node.serves_clients)
     # Announce the snapshot before reading the repository. From then on, objects found there are not removed.
     writing = Writing(repository, asked.snapshot_id, clock_ms)
     try:

@@ -215,6 +215,15 @@ def checkpoint_arguments(
     ]
 
 
+def protection_arguments(protection: node_pb2.RepositoryProtection) -> list[str]:
+    """Return the arguments that make a worker refuse any other repository than the coordinator has checked."""
+    return [
+        f"--repository-id={protection.id}",
+        f"--lock-days={protection.lock_days}",
+        *(["--encrypted"] if protection.encrypted else []),
+    ]
+
+
 def repository_arguments(repository: str, databases: Sequence[str], rate_limit: int) -> list[str]:
     """Return the worker's arguments for its repository. Raises UnsupportedAddress if it is a relative path."""
     return [

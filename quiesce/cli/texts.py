@@ -9,7 +9,7 @@ from typing import Any
 
 from quiesce.cli.output import Output, StagedProgress
 from quiesce.facts import fields, impact_facts, state_name
-from quiesce.text import amount, clock_text, duration_text, one_line, size_text, time_text
+from quiesce.text import amount, clock_text, duration_text, one_line, protection_text, size_text, time_text
 from quiesce.v1.backup_pb2 import Job, JobEvent, JobProgress
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
@@ -60,7 +60,14 @@ def summary_lines(summary: SnapshotSummary) -> dict[str, str]:
         "Verified": time_text(summary.verified_ms) if summary.verified_ms else "never",
         "Trigger": f"policy {summary.policy}" if summary.policy else "manual",
         "Pinned": summary.pinned,
+        "Protection": summary_protection(summary),
     }
+
+
+def summary_protection(summary: SnapshotSummary) -> str:
+    """Return the protection of a snapshot's repository. It is empty if the coordinator is too old to report it."""
+    protection = summary.protection
+    return protection_text(protection.encrypted, protection.lock_days) if summary.HasField("protection") else ""
 
 
 def confirmed_text(content_id: str, replica_content_ids: Mapping[str, str] | None) -> str:

@@ -248,14 +248,21 @@ class Admin:
         request = arguments.message(node_pb2.CheckpointRequest, epoch=epoch, fence=fence, verify=verify)
         return await self._calls.change(lambda node: node.node.Checkpoint, request, "the checkpoint", Repetition.TWICE)
 
-    async def check_repository(self, node_id: int, repository: str, *, timeout_s: float = 5.0) -> None:
-        """Check that a node can write to a repository.
+    async def check_repository(
+        self,
+        node_id: int,
+        repository: str,
+        *,
+        protection: node_pb2.RepositoryProtection | None = None,
+        timeout_s: float = 5.0,
+    ) -> None:
+        """Check that a node can write to a repository, and finds this protection there.
 
         Raises:
             NodeCannotWrite: it cannot. The error says why.
             InvalidRequest: the version of the node is too old for this call.
         """
-        request = arguments.message(node_pb2.CheckRepositoryRequest, repository=repository)
+        request = arguments.message(node_pb2.CheckRepositoryRequest, repository=repository, protection=protection)
         await self._on(node_id, lambda node: node.node.CheckRepository, request, "checking the repository", timeout_s)
 
     def take_snapshot(

@@ -322,6 +322,8 @@ class BlockingSnapshots(BlockingCoordinatorClient[Snapshots]):
 
     list = waits(Snapshots.list)
     get = waits(Snapshots.get)
+    list_repositories = waits(Snapshots.list_repositories)
+    accept_repository = waits(Snapshots.accept_repository)
     verify = iterates(Snapshots.verify)
     restore = iterates(Snapshots.restore)
     delete = waits(Snapshots.delete)

@@ -50,7 +50,7 @@ from quiesce.v1.backup_pb2 import (
     JobProgress,
 )
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
-from quiesce.v1.node_pb2 import Member, RestoreExclusions, RestoreProgress
+from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestoreProgress
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.retention_pb2 import (
     ApplyRetentionResponse,
@@ -440,6 +440,27 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`."""
         request = arguments.message(snapshot_pb2.UnpinSnapshotRequest, repository=repository, snapshot_id=snapshot_id)
         return (await self._call(lambda stub: stub.Unpin, request, "unpinning the snapshot", once=True)).pins
+
+    async def list_repositories(self, repository: str = "") -> builtins.list[snapshot_pb2.RepositoryStatus]:
+        """Return the expected and the actual protection of one repository of the coordinator; empty: of all."""
+        request = arguments.message(snapshot_pb2.ListRepositoriesRequest, repository=repository)
+        pages = await self._pages(lambda stub: stub.ListRepositories, request, "listing the repositories")
+        return [status for page in pages for status in page.repositories]
+
+    async def accept_repository(self, repository: str, actual: RepositoryProtection) -> snapshot_pb2.RepositoryStatus:
+        """Make the cluster remember a changed repository. `actual` comes from `list_repositories`.
+
+        Raises:
+            RepositoryChanged: the repository has changed again.
+        """
+        request = arguments.message(
+            snapshot_pb2.AcceptRepositoryRequest,
+            repository=repository,
+            id=actual.id,
+            encrypted=actual.encrypted,
+            lock_days=actual.lock_days,
+        )
+        return await self._call(lambda stub: stub.AcceptRepository, request, "accepting the repository")
 
 
 class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):

@@ -8,17 +8,49 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from quiesce.errors import DamagedObject, SnapshotObjectGone, UnknownSnapshot
+from quiesce.errors import CopyLessProtected, DamagedObject, RepositoryMissing, SnapshotObjectGone, UnknownSnapshot
 from quiesce.repository import notes, storage
 from quiesce.repository.garbage import Writing
+from quiesce.repository.protection import ANY_PROTECTION, Protection
 from quiesce.repository.removal import held
-from quiesce.repository.repository import Repository, objects_of
+from quiesce.repository.repository import Repository, objects_of, open_repository
 from quiesce.snapshot.manifest import Manifest, encode_manifest
 from quiesce.text import clock_ms
 from quiesce.throttle import Throttle
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
 _ATTEMPTS, _PAUSE_S = 5, 1.0
+
+
+def open_copy_target(
+    address: str, lock_days: int, *, create: bool, remedy: str, expected: Protection = ANY_PROTECTION
+) -> Repository:
+    """Open the repository that receives copies.
+
+    Encryption needs no check here. An encrypted source needs a key, and with a key `open_repository` refuses a plain
+    target.
+
+    Args:
+        address: its address.
+        lock_days: the locks of the source, which the target needs too; 0 if the operator allows shorter locks.
+        create: create it with these locks if it is missing.
+        remedy: how the operator can allow shorter locks, for the error.
+        expected: what the cluster remembers about it.
+
+    Raises:
+        CopyLessProtected: the target has shorter locks.
+        RepositoryUnusable: as in `open_repository`.
+    """
+    try:
+        target = open_repository(address, expected=expected)
+    except RepositoryMissing:
+        inherited = expected._replace(lock_days=max(expected.lock_days, lock_days))
+        target = open_repository(address, create=create, expected=inherited)
+    if target.protection.lock_days < lock_days:
+        raise CopyLessProtected(
+            repository=address, actual=target.protection.lock_days, expected=lock_days, remedy=remedy
+        )
+    return target
 
 
 def copy_snapshot(

@@ -70,7 +70,7 @@ class EncryptedStore:
         hidden = self._names.encrypt(bytes.fromhex(digest), [folder.encode()]).hex()
         return f"{folder}/{hidden[:2]}/{hidden}.{end}"
 
-    def _plain_name(self, stored: str) -> str:
+    def _plain_name(self, stored: str) -> str | None:
         folder, _, rest = stored.partition("/")
         if folder not in (PACKS, TABLES):
             return stored
@@ -78,7 +78,7 @@ class EncryptedStore:
         try:
             digest = self._names.decrypt(bytes.fromhex(hidden), [folder.encode()]).hex()
         except (ValueError, InvalidTag):
-            return stored  # not an object of this repository; readers ignore the name
+            return None  # not an object of this repository, although its name may look like that of a pack
         return f"{folder}/{digest[:2]}/{digest}.{end}"
 
     def put_new(self, name: str, data: bytes) -> bool:
@@ -116,7 +116,8 @@ class EncryptedStore:
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order."""
         for info in self.inner.list_objects(prefix):
-            yield info._replace(name=self._plain_name(info.name), size=_plain_length(info.size))
+            if (name := self._plain_name(info.name)) is not None:
+                yield info._replace(name=name, size=_plain_length(info.size))
 
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist."""

@@ -10,6 +10,7 @@ import base64
 import os
 import re
 import secrets
+import shlex
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -21,13 +22,13 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryLocked, RepositoryUnusable
-from quiesce.paths import Bucket, repository_place
+from quiesce.paths import repository_place
 from quiesce.repository.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
-from quiesce.repository.repository import ENCRYPTION, RepositoryFormat, create_format, open_store, read_format
+from quiesce.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection, init_command, needs_encryption
+from quiesce.repository.repository import check_lockable, create_format, open_store, read_format
 from quiesce.repository.storage import FORMAT, KEYS, ObjectStore
 from quiesce.snapshot.containers import MalformedObject, seal, unseal_as
 
-KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
 _GENERATED = re.compile(r"QK(-[A-Z2-7]{4}){8}")
 _FORMAT = 1
 _MASTER_BYTES = 32
@@ -61,10 +62,15 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
     Raises:
         UnsupportedAddress, RepositoryFull: as in `open_repository`.
         RepositoryUnusable: also if there is a repository already, or if the storage cannot lock objects.
-        InvalidRequest: a passphrase is too short.
+        InvalidRequest: a passphrase is too short, or `keys` is empty although a key is configured.
     """
     place, master_keys = repository_place(address), (_new_master_key(),)
-    wanted = RepositoryFormat(uuid.uuid4().hex, ENCRYPTION if keys else "", lock_days)
+    wanted = Protection(uuid.uuid4().hex, bool(keys), lock_days)
+    if not keys and needs_encryption(place):
+        raise InvalidRequest(
+            detail=f"{KEY_FILE_VARIABLE} is set, so the repository must be encrypted. Run "
+            f"`{init_command(place, wanted)}`. For a plain one, set {PLAIN_VARIABLE}={shlex.quote(str(place))}"
+        )
     objects = open_store(place)
     exists = RepositoryUnusable(repository=objects.location, detail="there is a repository already")
     try:
@@ -74,12 +80,7 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
     else:
         raise exists
     if lock_days:
-        if not isinstance(place, Bucket):
-            raise RepositoryUnusable(repository=objects.location, detail="only objects in a bucket can be locked")
-        # Imported here, because the library takes time to load.
-        from quiesce.repository.versions import BucketVersions
-
-        BucketVersions(place).check_lockable()
+        check_lockable(place)
     objects.check_empty()
     # The format file comes last. So the repository is not used before all its keys are stored.
     for label, key in keys.items():

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import uuid
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +28,7 @@ from quiesce.errors import (
 )
 from quiesce.paths import Bucket, repository_place
 from quiesce.repository import notes, storage
+from quiesce.repository.protection import ANY_PROTECTION, Protection, check_creatable, check_protection, init_command
 from quiesce.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
 from quiesce.snapshot.containers import MalformedObject, PackEntry, digest, pack_index, seal, unseal
 from quiesce.snapshot.history import find_latest, select_cluster
@@ -49,23 +51,16 @@ if TYPE_CHECKING:
 _READ_AHEAD = 8
 # Manifests by the name and the version of their object. None: the object is no snapshot.
 _Known = dict[tuple[str, str], Manifest | None]
-# The manifests of the last listing, by the location of the repository. Otherwise a daemon would download all manifests
+# The manifests of the last listing, by repository. Otherwise a daemon would download all manifests
 # again for each backup. Only buckets are cached, because only their objects have versions.
-_KNOWN: dict[str, _Known] = {}
+_KNOWN: dict[tuple[str, Protection], _Known] = {}
 # The length of a nonce. With a nonce, an object with the same content gets another name.
 NONCE_BYTES = 16
 # The encryption that version 2 of the format has.
 ENCRYPTION = "aes-256-gcm"
 # A lock cannot be undone, so a typing error must not lock objects for a century.
 MAX_LOCK_DAYS = 3_650
-
-
-class RepositoryFormat(NamedTuple):
-    """The content of the format file. Without encryption, `encryption` is empty. Without locks, `lock_days` is 0."""
-
-    id: str
-    encryption: str = ""
-    lock_days: int = 0
+_REPOSITORY_ID = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
 
 class Locking(NamedTuple):
@@ -76,18 +71,28 @@ class Locking(NamedTuple):
 
 
 def open_repository(
-    address: str | Path, *, create: bool = False, key: str = "", clients_wait: Callable[[], bool] = lambda: True
+    address: str | Path,
+    *,
+    create: bool = False,
+    expected: Protection = ANY_PROTECTION,
+    key: str = "",
+    clients_wait: Callable[[], bool] = lambda: True,
 ) -> Repository:
     """Open a repository. With `create`, a repository is created if the place is empty.
 
+    Every reader and writer opens repositories here, so the rules of protection.py apply to all of them.
+
     Args:
         address: an address as users write it, see `quiesce.paths`; or a Path, which is not parsed.
-        create: create a repository if there is none.
+        create: create a plain repository with the expected locks if there is none, and no encryption is required.
+        expected: the protection that the repository must have.
         key: a key of the repository, if it is encrypted. The default are those in the file that QUIESCE_KEY_FILE names.
         clients_wait: see `DirectoryStore`.
 
     Raises:
         RepositoryLocked: the repository is encrypted, and the key is missing or wrong.
+        RepositoryNotEncrypted: a key is configured, and the repository is plain.
+        RepositoryChanged: it does not have the expected protection.
         UnsupportedAddress: the address names neither a directory nor a place in a bucket.
         RepositoryMissing: there is no repository.
         RepositoryUnusable: its format is unknown, or the storage cannot be read.
@@ -99,17 +104,22 @@ def open_repository(
     try:
         data = objects.get(storage.FORMAT)
     except FileNotFoundError:
-        if not create:
+        if not create or expected.id:
             # If a mount is missing, a backup would create an empty repository on the wrong disk.
             detail = (
-                "there is no repository there. The first backup creates it. If it already had snapshots, "
-                "mount its file system first, or correct the address"
+                "there is no repository there. If it already had snapshots, mount its file system first, or correct "
+                f"the address. Otherwise create it with `{init_command(place, expected)}`"
             )
             raise RepositoryMissing(repository=objects.location, detail=detail) from None
-        data = create_format(objects, RepositoryFormat(uuid.uuid4().hex))
+        check_creatable(place, expected)
+        if expected.lock_days:
+            check_lockable(place)
+        data = create_format(objects, Protection(uuid.uuid4().hex, lock_days=expected.lock_days))
     found = read_format(objects, data)
     locking = Locking(place, found.lock_days) if found.lock_days and isinstance(place, Bucket) else None
-    if found.encryption:
+    # A directory locks nothing, even if its files were copied from a locked bucket.
+    check_protection(place, found if locking else found._replace(lock_days=0), expected)
+    if found.encrypted:
         # Imported here, because the library takes time to load, and a worker should start quickly.
         from quiesce.repository.encrypted import EncryptedStore
         from quiesce.repository.keys import configured_keys, unlock
@@ -119,7 +129,17 @@ def open_repository(
     return Repository(objects, found.id, locking=locking)
 
 
-def read_format(objects: ObjectStore, data: bytes) -> RepositoryFormat:
+def check_lockable(place: Path | Bucket) -> None:
+    """Check that a storage can lock objects. Raises RepositoryUnusable otherwise."""
+    if not isinstance(place, Bucket):
+        raise RepositoryUnusable(repository=place, detail="only objects in a bucket can be locked")
+    # Imported here, because the library takes time to load.
+    from quiesce.repository.versions import BucketVersions
+
+    BucketVersions(place).check_lockable()
+
+
+def read_format(objects: ObjectStore, data: bytes) -> Protection:
     """Return the content of a format file."""
     try:
         found = unseal(data)
@@ -133,7 +153,10 @@ def read_format(objects: ObjectStore, data: bytes) -> RepositoryFormat:
             f"this software knows {_FORMAT_NAME}, versions 1 and 2"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
-    return RepositoryFormat(str(found.get("id")), encryption, days)
+    if not isinstance(found.get("id"), str) or not _REPOSITORY_ID.fullmatch(found["id"]):
+        # An empty id would turn the cluster's expectation into a mere minimum.
+        raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail="it has no valid id")
+    return Protection(found["id"], bool(encryption), days)
 
 
 def open_store(place: Path | Bucket, clients_wait: Callable[[], bool] = lambda: True) -> ObjectStore:
@@ -150,10 +173,10 @@ def open_store(place: Path | Bucket, clients_wait: Callable[[], bool] = lambda: 
     return BucketStore(place)
 
 
-def create_format(objects: ObjectStore, wanted: RepositoryFormat) -> bytes:
+def create_format(objects: ObjectStore, wanted: Protection) -> bytes:
     """Write the format file of a new repository, and return the one that is there now."""
     objects.check_empty()
-    options = {"encryption": wanted.encryption, "lock_days": wanted.lock_days}
+    options = {"encryption": ENCRYPTION if wanted.encrypted else "", "lock_days": wanted.lock_days}
     used = {key: value for key, value in options.items() if value}
     new = seal({"format": _FORMAT_NAME, "version": 2 if used else 1, **used, "id": wanted.id})
     objects.put_new(storage.FORMAT, new)
@@ -178,6 +201,7 @@ class Repository:
         self.id = repository_id
         self.encrypted = encrypted
         self.locking = locking
+        self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
 
     @property
     def location(self) -> str:
@@ -206,7 +230,7 @@ class Repository:
         """
         listed = [info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.snapshot_of(info.name)]
         listed.sort(key=lambda info: info.name, reverse=True)
-        before, now = _KNOWN.get(self.location, {}), {}
+        before, now = _KNOWN.get((self.location, self.protection), {}), {}
         # Snapshots share most of their packs. With separate objects, a thousand snapshots would take a gigabyte.
         packs = {pack: pack for manifest in before.values() if manifest is not None for pack in manifest.packs}
         with ThreadPoolExecutor(_READ_AHEAD, thread_name_prefix="manifests") as pool:
@@ -225,7 +249,7 @@ class Repository:
                     if found is not None:
                         found.packs[:] = [packs.setdefault(pack, pack) for pack in found.packs]
                         yield found
-        _KNOWN[self.location] = now
+        _KNOWN[self.location, self.protection] = now
 
     def _read_listed(self, known: _Known, info: ObjectInfo) -> Manifest | DamagedObject | None:
         """Return the manifest in a listed object, the error if it is damaged, or None if there is no snapshot."""

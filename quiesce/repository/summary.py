@@ -14,6 +14,7 @@ import msgspec
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.repository import storage
+from quiesce.repository.protection import Protection
 from quiesce.repository.removal import pin_reasons
 from quiesce.repository.repository import Repository
 from quiesce.snapshot.containers import MalformedObject, pack_bytes, seal, unseal_as
@@ -108,7 +109,7 @@ def _moment(unix_ms: int) -> str:
     return f"{at:%Y%m%dT%H%M%S}.{unix_ms % 1000:03}Z"
 
 
-def _summary(manifest: Manifest, verified_ms: int, pinned: str) -> snapshot_pb2.SnapshotSummary:
+def _summary(manifest: Manifest, verified_ms: int, pinned: str, protection: Protection) -> snapshot_pb2.SnapshotSummary:
     at, totals = manifest.log_position, manifest.totals
     return snapshot_pb2.SnapshotSummary(
         id=manifest.snapshot_id,
@@ -129,6 +130,7 @@ def _summary(manifest: Manifest, verified_ms: int, pinned: str) -> snapshot_pb2.
         verified_ms=verified_ms,
         policy=manifest.policy,
         pinned=pinned,
+        protection=protection.to_message(),
     )
 
 
@@ -141,7 +143,9 @@ def summarise(
     verified = verified_times(repository, [manifest.snapshot_id for manifest in manifests], on_damaged_drill)
     pinned = pin_reasons(repository, clock_ms())
     return [
-        _summary(manifest, verified.get(manifest.snapshot_id, 0), pinned.get(manifest.snapshot_id, ""))
+        _summary(
+            manifest, verified.get(manifest.snapshot_id, 0), pinned.get(manifest.snapshot_id, ""), repository.protection
+        )
         for manifest in manifests
     ]
 

@@ -38,6 +38,7 @@ from quiesce.v1.access_pb2 import (
     RIGHT_COORDINATE,
     RIGHT_MEMBERS,
     RIGHT_MONITOR,
+    RIGHT_PROTECTION,
     RIGHT_PUBLIC,
     RIGHT_PURGE,
     RIGHT_READ,
@@ -62,6 +63,7 @@ from quiesce.v1.access_pb2 import (
     right,
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.record_pb2 import CombineRequest
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -157,6 +159,8 @@ class Caller:
                 self.check(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
             return
         self.require(needed)
+        if isinstance(request, CreateBackupRequest) and request.create_repository:
+            self.require(RIGHT_PROTECTION)
         if needed in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
             for field in _fields(request.DESCRIPTOR, ("database", "name", "replaces")):
                 database = getattr(request, field)

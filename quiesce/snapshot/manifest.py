@@ -44,6 +44,7 @@ _POLICIES = 1_000
 NAMED_INDEXES = 1_000
 # Older ancestors are forgotten, and count as unrelated clusters.
 MAX_ANCESTORS = 100
+KNOWN_REPOSITORIES = 1_000
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
@@ -132,6 +133,13 @@ class SourceState(msgspec.Struct, frozen=True):
     unbuilt_index_count: Count
 
 
+class ProtectionDocument(msgspec.Struct, frozen=True):
+    """A document of class `Protection` in the database `system`. Only the coordinator interprets `protection`."""
+
+    location: Annotated[str, msgspec.Meta(max_length=1 << 13)]
+    protection: Annotated[str, msgspec.Meta(max_length=1 << 16)]
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot. The worker creates the manifest, and the coordinator adds what only it knows before publishing."""
 
@@ -176,6 +184,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     # snapshots that this cluster made before it was set back to an earlier state.
     unrelated_clusters: list[Name] = []
     abandoned_snapshots: list[Name] = []
+    # What the cluster remembers about its repositories. A restored cluster remembers the same.
+    repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=KNOWN_REPOSITORIES)] = []
     format: int = FORMAT_VERSION
 
     def holds_databases_of(self, other: Manifest) -> bool:

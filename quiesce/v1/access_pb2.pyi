@@ -57,6 +57,8 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     """Make and read checkpoints. Only coordinators and nodes have this right, by their certificate."""
     RIGHT_AUDIT: _Right.ValueType  # 14
     """Read the audit log."""
+    RIGHT_PROTECTION: _Right.ValueType  # 15
+    """Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """What a caller may do. Each method names the right that it needs. A method without one is refused for everybody."""
@@ -90,6 +92,8 @@ RIGHT_COORDINATE: Right.ValueType  # 13
 """Make and read checkpoints. Only coordinators and nodes have this right, by their certificate."""
 RIGHT_AUDIT: Right.ValueType  # 14
 """Read the audit log."""
+RIGHT_PROTECTION: Right.ValueType  # 15
+"""Accept another repository, or weaker encryption or locks, at an address that the cluster knows."""
 Global___Right: _TypeAlias = Right  # noqa: Y015
 
 class _Role:

@@ -252,7 +252,8 @@ class CreateBackupRequest(_message.Message):
     """
     create_repository: _builtins.bool
     """Create the repository even if this cluster has published snapshots there and the directory is now empty. Otherwise
-    such a backup is refused with REPOSITORY_MISSING, because the file system may not be mounted.
+    such a backup is refused with REPOSITORY_MISSING, because the file system may not be mounted. The new repository
+    gets the locks of the old one. An encrypted one is never created this way. Needs RIGHT_PROTECTION.
     """
     request_id: _builtins.str
     """An id that the caller chooses for each backup, at most 100 characters. If the answer is lost, repeat the request

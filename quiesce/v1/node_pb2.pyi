@@ -867,6 +867,35 @@ class CheckpointPosition(_message.Message):
 Global___CheckpointPosition: _TypeAlias = CheckpointPosition  # noqa: Y015
 
 @_typing.final
+class RepositoryProtection(_message.Message):
+    """The identity, encryption and locks of a repository."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    LOCK_DAYS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Random, and made when the repository is created. Empty in a request: any repository with at least this protection."""
+    encrypted: _builtins.bool
+    lock_days: _builtins.int
+    """For how many days after its backup a snapshot cannot be deleted. 0: no locks."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        encrypted: _builtins.bool = ...,
+        lock_days: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "id", b"id", "lock_days", b"lock_days"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryProtection: _TypeAlias = RepositoryProtection  # noqa: Y015
+
+@_typing.final
 class TakeSnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -877,6 +906,7 @@ class TakeSnapshotRequest(_message.Message):
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -889,6 +919,10 @@ class TakeSnapshotRequest(_message.Message):
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
 
+    @_builtins.property
+    def protection(self) -> Global___RepositoryProtection:
+        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+
     def __init__(
         self,
         *,
@@ -899,10 +933,11 @@ class TakeSnapshotRequest(_message.Message):
         rate_limit: _builtins.int = ...,
         fence: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
+        protection: Global___RepositoryProtection | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "max_response_bytes", b"max_response_bytes", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -972,16 +1007,22 @@ class CheckRepositoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """The address of the repository, which must exist."""
+    @_builtins.property
+    def protection(self) -> Global___RepositoryProtection:
+        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
+        protection: Global___RepositoryProtection | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1044,6 +1085,7 @@ class RestoreNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
@@ -1053,6 +1095,10 @@ class RestoreNodeRequest(_message.Message):
     cluster_id: _builtins.str
     """The id of the new cluster."""
     @_builtins.property
+    def protection(self) -> Global___RepositoryProtection:
+        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
+
+    @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions: ...
@@ -1060,14 +1106,15 @@ class RestoreNodeRequest(_message.Message):
         self,
         *,
         repository: _builtins.str = ...,
+        protection: Global___RepositoryProtection | None = ...,
         snapshot_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         exclusions: Global___RestoreExclusions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

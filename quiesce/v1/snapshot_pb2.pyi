@@ -21,6 +21,149 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class ListRepositoriesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    """Only this repository. Empty: all."""
+    max_response_bytes: _builtins.int
+    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    page_token: _builtins.str
+    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        max_response_bytes: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRepositoriesRequest: _TypeAlias = ListRepositoriesRequest  # noqa: Y015
+
+@_typing.final
+class ListRepositoriesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORIES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Not empty: there are more. Send the request again with this `page_token`."""
+    @_builtins.property
+    def repositories(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepositoryStatus]: ...
+    def __init__(
+        self,
+        *,
+        repositories: _abc.Iterable[Global___RepositoryStatus] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "repositories", b"repositories"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRepositoriesResponse: _TypeAlias = ListRepositoriesResponse  # noqa: Y015
+
+@_typing.final
+class RepositoryStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ErrorFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    ACTUAL_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    address: _builtins.str
+    error_reason: _builtins.str
+    """Why the repository is refused: the reason and the fields of the error. Empty: it can be used."""
+    @_builtins.property
+    def expected(self) -> _node_pb2.RepositoryProtection:
+        """What the cluster remembers. Without an id, the address is new, and this is the minimum."""
+
+    @_builtins.property
+    def actual(self) -> _node_pb2.RepositoryProtection:
+        """What the storage has now. Missing if the coordinator cannot open the repository."""
+
+    @_builtins.property
+    def error_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        expected: _node_pb2.RepositoryProtection | None = ...,
+        actual: _node_pb2.RepositoryProtection | None = ...,
+        error_reason: _builtins.str = ...,
+        error_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "expected", b"expected"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "address", b"address", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryStatus: _TypeAlias = RepositoryStatus  # noqa: Y015
+
+@_typing.final
+class AcceptRepositoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    LOCK_DAYS_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    id: _builtins.str
+    """The protection that the administrator has seen. The call fails if the repository has another one by now."""
+    encrypted: _builtins.bool
+    lock_days: _builtins.int
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        id: _builtins.str = ...,
+        encrypted: _builtins.bool = ...,
+        lock_days: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "id", b"id", "lock_days", b"lock_days", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptRepositoryRequest: _TypeAlias = AcceptRepositoryRequest  # noqa: Y015
+
+@_typing.final
 class ListSnapshotsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -94,6 +237,7 @@ class SnapshotSummary(_message.Message):
     PINNED_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    PROTECTION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     content_id: _builtins.str
     """Depends on the records alone. Snapshots with the same content have the same id."""
@@ -126,6 +270,10 @@ class SnapshotSummary(_message.Message):
     def log_position(self) -> _node_pb2.CheckpointPosition: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def protection(self) -> _node_pb2.RepositoryProtection:
+        """Of the snapshot's repository."""
+
     def __init__(
         self,
         *,
@@ -148,10 +296,11 @@ class SnapshotSummary(_message.Message):
         pinned: _builtins.str = ...,
         damage: _builtins.str = ...,
         cluster_name: _builtins.str = ...,
+        protection: _node_pb2.RepositoryProtection | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log_position", b"log_position", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "bytes_uploaded", b"bytes_uploaded", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "complete", b"complete", "content_id", b"content_id", "damage", b"damage", "databases", b"databases", "ended_ms", b"ended_ms", "id", b"id", "log_position", b"log_position", "node_id", b"node_id", "pages", b"pages", "pages_uploaded", b"pages_uploaded", "pinned", b"pinned", "policy", b"policy", "protection", b"protection", "records", b"records", "started_ms", b"started_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

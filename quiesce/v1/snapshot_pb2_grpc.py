@@ -92,6 +92,16 @@ class SnapshotsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ExplainSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.SnapshotExplanation.FromString,
                 _registered_method=True)
+        self.ListRepositories = channel.unary_unary(
+                '/quiesce.v1.Snapshots/ListRepositories',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesResponse.FromString,
+                _registered_method=True)
+        self.AcceptRepository = channel.unary_unary(
+                '/quiesce.v1.Snapshots/AcceptRepository',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.AcceptRepositoryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RepositoryStatus.FromString,
+                _registered_method=True)
 
 
 class SnapshotsServicer:
@@ -177,6 +187,20 @@ class SnapshotsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListRepositories(self, request, context):
+        """Returns the protection of each repository in the coordinator's configuration.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptRepository(self, request, context):
+        """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SnapshotsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -229,6 +253,16 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     servicer.Explain,
                     request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ExplainSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__pb2.SnapshotExplanation.SerializeToString,
+            ),
+            'ListRepositories': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRepositories,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesResponse.SerializeToString,
+            ),
+            'AcceptRepository': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptRepository,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.AcceptRepositoryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_snapshot__pb2.RepositoryStatus.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -508,6 +542,60 @@ class Snapshots:
             '/quiesce.v1.Snapshots/Explain',
             quiesce_dot_v1_dot_snapshot__pb2.ExplainSnapshotRequest.SerializeToString,
             quiesce_dot_v1_dot_snapshot__pb2.SnapshotExplanation.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRepositories(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Snapshots/ListRepositories',
+            quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesRequest.SerializeToString,
+            quiesce_dot_v1_dot_snapshot__pb2.ListRepositoriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptRepository(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Snapshots/AcceptRepository',
+            quiesce_dot_v1_dot_snapshot__pb2.AcceptRepositoryRequest.SerializeToString,
+            quiesce_dot_v1_dot_snapshot__pb2.RepositoryStatus.FromString,
             options,
             channel_credentials,
             insecure,

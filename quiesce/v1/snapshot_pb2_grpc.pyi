@@ -67,6 +67,10 @@ class SnapshotsStub:
     """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ExplainSnapshotRequest, _snapshot_pb2.SnapshotExplanation]
     """Explains why a snapshot is kept or deleted."""
+    ListRepositories: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ListRepositoriesRequest, _snapshot_pb2.ListRepositoriesResponse]
+    """Returns the protection of each repository in the coordinator's configuration."""
+    AcceptRepository: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.AcceptRepositoryRequest, _snapshot_pb2.RepositoryStatus]
+    """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
 
 @_typing.type_check_only
 class SnapshotsAsyncStub(SnapshotsStub):
@@ -106,6 +110,10 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Removes the pins of a snapshot. After that, retention or `Delete` can delete it."""
     Explain: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ExplainSnapshotRequest, _snapshot_pb2.SnapshotExplanation]  # type: ignore[assignment]
     """Explains why a snapshot is kept or deleted."""
+    ListRepositories: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ListRepositoriesRequest, _snapshot_pb2.ListRepositoriesResponse]  # type: ignore[assignment]
+    """Returns the protection of each repository in the coordinator's configuration."""
+    AcceptRepository: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.AcceptRepositoryRequest, _snapshot_pb2.RepositoryStatus]  # type: ignore[assignment]
+    """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
 
 class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
     """The snapshots in repositories. Offered by the coordinator that leads.
@@ -202,5 +210,21 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.SnapshotExplanation, _abc.Awaitable[_snapshot_pb2.SnapshotExplanation]]:
         """Explains why a snapshot is kept or deleted."""
+
+    @_abc_1.abstractmethod
+    def ListRepositories(
+        self,
+        request: _snapshot_pb2.ListRepositoriesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshot_pb2.ListRepositoriesResponse, _abc.Awaitable[_snapshot_pb2.ListRepositoriesResponse]]:
+        """Returns the protection of each repository in the coordinator's configuration."""
+
+    @_abc_1.abstractmethod
+    def AcceptRepository(
+        self,
+        request: _snapshot_pb2.AcceptRepositoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshot_pb2.RepositoryStatus, _abc.Awaitable[_snapshot_pb2.RepositoryStatus]]:
+        """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
 
 def add_SnapshotsServicer_to_server(servicer: SnapshotsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -7,7 +7,7 @@ import re
 from nodes.store import engine, keys
 from nodes.store.metadata import StoreState
 from quiesce.snapshot.omissions import NEVER_INCLUDED
-from quiesce.system import POLICY
+from quiesce.system import POLICY, PROTECTION
 from quiesce.v1.database_pb2 import Database
 from tests.paths import ROOT
 
@@ -20,7 +20,7 @@ def documented_rows() -> list[list[str]]:
 
 def names_in_code() -> set[str]:
     sources = "".join(path.read_text() for path in (ROOT / "coordinator").rglob("*.py"))
-    system_classes = {POLICY, *re.findall(r'(?:json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources)}
+    system_classes = {POLICY, PROTECTION, *re.findall(r'(?:json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources)}
     return {
         *(name for name, value in vars(engine).items() if isinstance(value, str) and value in engine.FAMILIES),
         *(name for name, value in vars(keys).items() if isinstance(value, bytes)),

@@ -61,7 +61,7 @@ from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobS
     show_default=True,
     help=DRAIN_HELP,
 )
-@click.option("--create-repository", is_flag=True, help="Create the repository again if it no longer exists.")
+@click.option("--create-repository", is_flag=True, help="Create a lost plain repository again, with its locks.")
 @click.option("--dry-run", is_flag=True, help="Only show which replica would be used, and why.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end. Use `quiesce jobs watch` to follow the backup.")
 @coordinator_option

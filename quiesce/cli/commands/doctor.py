@@ -13,7 +13,14 @@ import click
 
 from quiesce.addresses import client_address
 from quiesce.cli.doctor import Diagnosis, DoctorCheck, Severity, run_checks
-from quiesce.cli.doctor.cluster import CLUSTER_CHECKS, ClusterView, ask_cluster, check_coordinator, check_policies
+from quiesce.cli.doctor.cluster import (
+    CLUSTER_CHECKS,
+    ClusterView,
+    ask_cluster,
+    check_coordinator,
+    check_policies,
+    check_repositories,
+)
 from quiesce.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon
 from quiesce.cli.options import DaemonCommand, cluster_option, coordinator_option
 from quiesce.cli.output import Output, pass_output
@@ -98,7 +105,7 @@ def examine(ctx: click.Context, files: Sequence[Path], cluster: str, coordinator
         findings.append(Diagnosis("members", Severity.WARNING, "No node of the cluster answers", remedy))
     elif isinstance(view.policies, Unavailable) and daemons and all(one.node_id for one in daemons):
         # The configuration of a node does not say where the coordinators are.
-        checks = tuple(one for one in checks if one.find not in (check_coordinator, check_policies))
+        checks = tuple(one for one in checks if one.find not in (check_coordinator, check_policies, check_repositories))
         remedy = "If it runs on another machine, give its address with --coordinator."
         findings.append(Diagnosis("coordinator", Severity.WARNING, f"No coordinator answers at {coordinator}", remedy))
     findings += run_checks(checks, view)

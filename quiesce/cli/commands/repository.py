@@ -1,4 +1,4 @@
-"""quiesce repository: creates, checks, repairs and copies repositories, and manages keys. No cluster is needed."""
+"""quiesce repository: creates, checks, repairs and copies repositories, and manages their keys and protection."""
 
 from __future__ import annotations
 
@@ -8,20 +8,33 @@ from typing import Any
 
 import click
 
-from quiesce.cli.options import REPOSITORY, SIZE, ParsedValue, cluster_id_option, yes_option
+from quiesce.cli.options import (
+    NAMED_REPOSITORY,
+    REPOSITORY,
+    SIZE,
+    TIMEOUT_S,
+    ChangingCommand,
+    ParsedValue,
+    cluster_id_option,
+    coordinator_option,
+    yes_option,
+)
 from quiesce.cli.output import Output, pass_output
 from quiesce.cli.texts import properties
-from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot
+from quiesce.client import BlockingSnapshots
+from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot, from_reason
+from quiesce.facts import protection_facts
 from quiesce.repository import keys as repository_keys
 from quiesce.repository import open_repository
 from quiesce.repository.checking import ObjectDamage, check_repository, repair_repository
-from quiesce.repository.copying import copy_snapshot
+from quiesce.repository.copying import copy_snapshot, open_copy_target
 from quiesce.repository.encrypted import EncryptedStore
+from quiesce.repository.protection import KEY_FILE_VARIABLE, Protection
 from quiesce.repository.repository import MAX_LOCK_DAYS
 from quiesce.repository.storage import KEYS
 from quiesce.repository.summary import read_statistics
 from quiesce.snapshot.history import select_cluster
-from quiesce.text import amount, clock_ms, size_text
+from quiesce.text import amount, clock_ms, protection_text, size_text
 from quiesce.throttle import Throttle
 
 _CLUSTER, _RECOVERY = "cluster", "recovery"
@@ -45,7 +58,7 @@ _address = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
 
 @click.group(name="repository")
 def command() -> None:
-    """Create, check, repair and copy repositories, and manage their keys. No cluster is needed.
+    """Create, check, repair and copy repositories, and manage their keys. Only `accept` needs a cluster.
 
     $ quiesce repository init s3://backups/shop
     """
@@ -65,12 +78,12 @@ def command() -> None:
 def init(
     output: Output, repository: str, key_file: Path | None, recovery_key_file: Path | None, lock_days: int | None
 ) -> None:
-    """Create a repository. The first backup does the same, but without encryption and locks.
+    """Create a repository. A plain one is also created by the first backup.
 
     $ quiesce repository init s3://backups/shop
 
     With both key files, the repository is encrypted. A file that does not exist is created with a new random key. An
-    existing file may contain any passphrase.
+    existing file may contain any passphrase. If QUIESCE_KEY_FILE is set, a plain repository is refused.
     """
     if (key_file is None) is not (recovery_key_file is None):
         raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
@@ -82,7 +95,7 @@ def init(
             raise InvalidRequest(detail="both files contain the same key")
         lines = [
             f"Encrypted repository {repository} created.",
-            f"Copy {key_file} to all nodes and coordinators, and set {repository_keys.KEY_FILE_VARIABLE} to its path.",
+            f"Copy {key_file} to all nodes and coordinators, and set {KEY_FILE_VARIABLE} to its path.",
             f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
         ]
     repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0)
@@ -114,6 +127,7 @@ def check(output: Output, repository: str, read_data: float) -> None:
         "bytes_raw": found.raw_bytes,
         "bytes_read": found.read_bytes,
         "damages": [{"error": one.error.message(), "snapshots": one.snapshots} for one in found.damages],
+        **protection_facts(opened.protection.to_message()),
     }
     lines = {
         "Snapshots": f"{found.snapshots:,}, {size_text(found.raw_bytes)} of records",
@@ -121,6 +135,7 @@ def check(output: Output, repository: str, read_data: float) -> None:
         "Unused": f"{size_text(found.unused_bytes)}; `quiesce snapshots collect` removes it after a grace period",
         "Read": size_text(found.read_bytes),
         "Damaged": _objects(len(found.damages)),
+        "Protection": protection_text(opened.protection.encrypted, opened.protection.lock_days),
     }
     output.result(facts, properties(lines))
     _report(output, found.damages, f"Next step: `quiesce repository repair {repository}`")
@@ -147,6 +162,7 @@ def stats(output: Output, repository: str) -> None:
         "bytes_unique": found.unique_bytes,
         "bytes_compressed": found.compressed_bytes,
         "bytes_unused": found.unused_bytes,
+        **protection_facts(opened.protection.to_message()),
     }
     lines = {
         "Snapshots": f"{found.snapshots:,}, {size_text(found.raw_bytes)} of records",
@@ -155,6 +171,7 @@ def stats(output: Output, repository: str) -> None:
         f"{size_text(found.compressed_bytes)} left",
         "Stored": f"{size_text(found.stored_bytes)} in {amount(found.objects, 'objects')}",
         "Unused": size_text(found.unused_bytes),
+        "Protection": protection_text(opened.protection.encrypted, opened.protection.lock_days),
     }
     output.result(facts, properties(lines))
 
@@ -211,17 +228,29 @@ def repair(output: Output, repository: str, source: str | None, read_data: float
 @click.argument("target", type=REPOSITORY)
 @click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Copy only this snapshot, or `latest`.")
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
+@click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
 @cluster_id_option
 @pass_output
-def copy(output: Output, repository: str, target: str, snapshot_id: str, cluster_id: str, rate_limit: int) -> None:
+def copy(
+    output: Output,
+    repository: str,
+    target: str,
+    snapshot_id: str,
+    cluster_id: str,
+    rate_limit: int,
+    allow_unlocked: bool,
+) -> None:
     """Copy snapshots to another repository.
 
     $ quiesce repository copy /mnt/backups s3://backups/shop
 
     Only missing objects are transferred. If the repositories have different keys, QUIESCE_KEY_FILE names a file with
-    one key in each line.
+    one key in each line. A missing target is created with the locks of the source. If the source is encrypted, create
+    the target with `quiesce repository init` first.
     """
-    source, destination = open_repository(repository), open_repository(target, create=True)
+    source = open_repository(repository)
+    lock_days = 0 if allow_unlocked else source.protection.lock_days
+    destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
     if snapshot_id:
         manifests = [source.find(snapshot_id, cluster_id)]
     elif not (manifests := select_cluster(source.list_snapshots(), cluster_id)) and cluster_id:
@@ -234,7 +263,33 @@ def copy(output: Output, repository: str, target: str, snapshot_id: str, cluster
     text = f"{amount(len(copied), 'snapshots')} copied to {target}."
     if there := len(manifests) - len(copied):
         text += f" Already there: {amount(there, 'snapshots')}."
-    output.result({"copied": copied, "snapshots": len(manifests)}, text)
+    protection = destination.protection
+    text += f"\nProtection of the copy: {protection_text(protection.encrypted, protection.lock_days)}."
+    output.result({"copied": copied, "snapshots": len(manifests), **protection_facts(protection.to_message())}, text)
+
+
+@command.command(cls=ChangingCommand)
+@click.argument("repository", type=NAMED_REPOSITORY, metavar="NAME|ADDRESS")
+@yes_option
+@coordinator_option
+@pass_output
+def accept(output: Output, repository: str, coordinator: str) -> None:
+    """Let the cluster use a repository whose id, encryption or locks have changed.
+
+    $ quiesce repository accept default
+
+    The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
+    also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
+    """
+    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+        status = snapshots.list_repositories(repository)[0]
+        if not status.HasField("actual"):
+            raise from_reason(status.error_reason, dict(status.error_fields))
+        expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+        output.confirm(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+        snapshots.accept_repository(repository, status.actual)
+    facts = {"repository": status.address, "id": actual.id, **protection_facts(status.actual)}
+    output.result(facts, f"Repository {status.address} accepted: {actual}.")
 
 
 @command.group()
@@ -354,11 +409,12 @@ def _id(slot: str) -> str:
 
 
 def _key(path: Path) -> str:
-    """Return the key in a file. If there is no file, create it with a new key, readable for its owner only."""
+    """Return the first key in a file. If there is no file, create it with a new key, readable for its owner only."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
-        key = path.read_text().strip()
+        # The cluster's file may have one line for each repository.
+        key = path.read_text().strip().partition("\n")[0].strip()
         if not key:
             raise InvalidRequest(detail=f"the key file {path} is empty") from None
         return key

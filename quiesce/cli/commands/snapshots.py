@@ -22,7 +22,15 @@ from quiesce.cli.options import (
     yes_option,
 )
 from quiesce.cli.output import Output, ProgressDisplay, pass_output
-from quiesce.cli.texts import confirmed_text, drained_text, impact_lines, properties, summary_lines, user_name
+from quiesce.cli.texts import (
+    confirmed_text,
+    drained_text,
+    impact_lines,
+    properties,
+    summary_lines,
+    summary_protection,
+    user_name,
+)
 from quiesce.client import BlockingRetention, BlockingSnapshots
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.facts import fields, summary_facts
@@ -122,6 +130,8 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
     wide = {"pages", "uploaded", "policy", "pinned", "records" if shared else "cluster"}
     facts = {"snapshots": [summary_facts(summary) for summary in summaries]}
     output.table(columns, [_row(output, summary) for summary in summaries], facts, wide=wide)
+    if not output.json and summaries and (protection := summary_protection(summaries[-1])):
+        output.message(f"Protection: {protection}")
     where = repository or f"of coordinator {coordinator}"
     damages += [
         DamagedObject(object=storage.manifest(summary.id), repository=where, detail=summary.damage)

@@ -10,13 +10,14 @@ from typing import TypeVar
 
 from quiesce import __version__
 from quiesce.cli.doctor import DoctorCheck, Problem, Severity, failure, warning
-from quiesce.client import AsyncClient, Backups, Policies
-from quiesce.errors import NoAnswer, NotAllowed, NotAuthenticated, QuiesceError
+from quiesce.client import AsyncClient, Backups, Policies, Snapshots
+from quiesce.errors import NoAnswer, NotAllowed, NotAuthenticated, QuiesceError, RepositoryMissing, from_reason
 from quiesce.facts import certificate_expires_soon, cluster_level, why_held_back
-from quiesce.text import DAY_MS, ago_text, clock_ms, duration_text, nodes_text, size_text, time_text
+from quiesce.text import DAY_MS, ago_text, clock_ms, duration_text, nodes_text, protection_text, size_text, time_text
 from quiesce.v1.backup_pb2 import Job
 from quiesce.v1.node_pb2 import Member, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
 Result = TypeVar("Result")
 # A coordinator that takes over needs longer, but a user waits for this command.
@@ -53,6 +54,7 @@ class ClusterView:
     coordinator: str = ""
     policies: Sequence[Policy] | QuiesceError = ()
     jobs: Sequence[Job] | QuiesceError = ()
+    repositories: Sequence[RepositoryStatus] | QuiesceError = ()
 
     @property
     def answers(self) -> dict[int, NodeStatus]:
@@ -84,11 +86,16 @@ async def ask_cluster(cluster: str, coordinator: str) -> ClusterView:
             members = sorted(found.members, key=lambda member: member.node_id)
             return await asyncio.gather(*(ask(client, member) for member in members))
 
-    async with Policies(coordinator, timeout_s=_ANSWER_S) as policies, Backups(coordinator) as backups:
-        nodes, scheduled, jobs = await asyncio.gather(
+    async with (
+        Policies(coordinator, timeout_s=_ANSWER_S) as policies,
+        Backups(coordinator) as backups,
+        Snapshots(coordinator) as snapshots,
+    ):
+        nodes, scheduled, jobs, repositories = await asyncio.gather(
             ask_nodes(),
             _answer(policies.list(), coordinator),
             _answer(backups.list(limit=100), coordinator),
+            _answer(snapshots.list_repositories(), coordinator),
         )
     error = nodes if isinstance(nodes, QuiesceError) else None
     return ClusterView(
@@ -98,6 +105,7 @@ async def ask_cluster(cluster: str, coordinator: str) -> ClusterView:
         clocks=clocks,
         coordinator=coordinator,
         policies=scheduled,
+        repositories=repositories,
         jobs=jobs,
     )
 
@@ -276,6 +284,23 @@ def _check_policy(policy: Policy, now_ms: int) -> Iterator[Problem]:
         )
 
 
+def check_repositories(view: ClusterView) -> Iterator[Problem]:
+    """Show the protection of each repository, and find those that the coordinator refuses."""
+    if isinstance(view.repositories, QuiesceError):
+        yield warning("The repositories are not known", _reason(view.repositories))
+        return
+    for status in view.repositories:
+        if not status.error_reason:
+            protection = protection_text(status.actual.encrypted, status.actual.lock_days)
+            yield Problem(Severity.OK, f"Repository {status.name} is {protection}", "")
+            continue
+        error = from_reason(status.error_reason, dict(status.error_fields))
+        if isinstance(error, RepositoryMissing) and not status.expected.id:
+            yield Problem(Severity.OK, f"Repository {status.name} does not exist yet", "")
+        else:
+            yield failure(f"Repository {status.name} cannot be used", error.message())
+
+
 CLUSTER_CHECKS = (
     DoctorCheck("members", check_members, "All nodes answer, and one is the leader."),
     DoctorCheck("ports", check_internal_ports, "The leader reaches all nodes that answer."),
@@ -285,4 +310,5 @@ CLUSTER_CHECKS = (
     DoctorCheck("certificates", check_certificate_ends, "No certificate expires within 30 days."),
     DoctorCheck("coordinator", check_coordinator, "A coordinator answers."),
     DoctorCheck("backups", check_policies, "All policies have recent snapshots, and test restores succeed."),
+    DoctorCheck("repositories", check_repositories, "The coordinator has no repository."),
 )

@@ -18,6 +18,10 @@ const restorable = (day) => day.state === "verified" || day.state === "made";
 /** The address of a snapshot's repository. The coordinator knows it, but does not always tell it. */
 const addressOf = ({ repository, place }) => repository || `ADDRESS-OF-${place || "default"}`;
 
+/** The encryption and the locks of a snapshot's repository. Coordinators of version 0.2.0 do not report them. */
+const protectionOf = ({ encrypted, lock_days }) => encrypted === undefined ? "unknown"
+  : `${encrypted ? "encrypted" : "not encrypted"}, ${lock_days ? `locked for ${lock_days} d` : "not locked"}`;
+
 const Restore = ({ snapshot, repositories }) => html`<${Command}
   text=${`quiesce restore ${snapshot} --repository ${repositories.get(snapshot) || "ADDRESS"} --data restored`} />`;
 
@@ -98,7 +102,7 @@ export function SnapshotsView({ place, backups }) {
   return html`
     <${Answer} question="What is in a snapshot, and what will be deleted next?" state=${plan} />
     ${backups.data && html`<div class="scroll"><table class="wide">
-      <${Head} names=${["Taken", "Databases", ">Records", ">Size", "Test restore", "After the next backup"]} />
+      <${Head} names=${["Taken", "Databases", ">Records", ">Size", "Protection", "Test restore", "After the next backup"]} />
       <tbody>${backups.data.snapshots.map((one) => {
         const open = place[0] === one.id;
         const [mark, why] = fate(one, plan.data?.decisions[one.id]);
@@ -107,11 +111,12 @@ export function SnapshotsView({ place, backups }) {
             <${Time} at=${one.log_position.time_ms} plain /></a> <small>${one.policy || "manual"}</small></th>
           <td>${one.complete ? "all" : one.databases.join(", ")}</td>
           <td class="number">${number(one.records)}</td><td class="number">${size(one.bytes_raw)}</td>
+          <td>${protectionOf(one)}</td>
           <td class="still">${one.verified_ms === 0 ? "never"
             : html`<${Mark} is="verified" /> <${Time} at=${one.verified_ms} plain />`}</td>
           <td>${plan.data && html`<${Mark} is=${mark} /> ${why}`}</td></tr>
           ${open && html`<tr key=${`${one.id} content`}>
-            <td colspan="6" class="inside"><${Content} snapshot=${one} /></td></tr>`}`;
+            <td colspan="7" class="inside"><${Content} snapshot=${one} /></td></tr>`}`;
       })}</tbody></table></div>
       ${backups.data.older > 0 && html`<p class="hint">${number(backups.data.older)} older snapshots:
         <code>quiesce snapshots</code></p>`}`}`;

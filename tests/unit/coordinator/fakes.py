@@ -15,9 +15,10 @@ from coordinator.backup.histories import Histories
 from coordinator.backup.jobs import JOBS, KEPT, Jobs
 from coordinator.backup.model import JobTimeouts
 from coordinator.daemon import now
+from coordinator.known_repositories import KnownRepositories
 from coordinator.leadership import Leadership, run_while_leading
 from coordinator.missing import MissingSnapshots
-from coordinator.repositories import BackgroundThreads, Repositories
+from coordinator.repositories import Repositories, RepositoryThreads
 from coordinator.retention.keeper import Keeper
 from coordinator.runs import RunHistory
 from coordinator.schedule.scheduler import PolicyStore
@@ -405,7 +406,7 @@ class FakeCluster(FakeDocuments):
         finally:
             self.worker_stopped += 1
 
-    async def check_repository(self, node_id: int, repository: str, *, timeout_s: float = 5.0) -> None:
+    async def check_repository(self, node_id: int, repository: str, *, protection: object = None) -> None:
         self._called("check_repository")
         if node_id in self.without_access:
             raise errors.NodeCannotWrite(node_id=node_id, repository=repository, detail="not mounted")
@@ -441,12 +442,17 @@ class FakeCluster(FakeDocuments):
         yield RestoreProgress()
 
 
+def new_threads(cluster: FakeDocuments | None = None) -> RepositoryThreads:
+    """Return the threads of a coordinator that keeps the known repositories in `cluster`, or in one of its own."""
+    return RepositoryThreads(KnownRepositories(cluster or FakeDocuments(), {}))
+
+
 def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
 
 
 def make_histories(cluster: FakeCluster) -> Histories:
-    return Histories(cluster, RunHistory(cluster, JOBS, kept=KEPT))
+    return Histories(cluster, RunHistory(cluster, JOBS, kept=KEPT), new_threads().known)
 
 
 def make_keeper(
@@ -461,7 +467,7 @@ def make_keeper(
         policies=PolicyStore(cluster),
         cluster_id=lambda: "fake",
         decisions=make_histories(cluster).decisions,
-        threads=BackgroundThreads(),
+        threads=new_threads(),
         clock=clock,
         cluster_clock=ask_nodes,
         locate=lambda name: name or repository,
@@ -480,7 +486,7 @@ def make_snapshots_service(keeper: Keeper, repository: str, clock: Callable[[], 
     return SnapshotsService(
         repositories=Repositories(keeper.threads),
         keeper=keeper,
-        missing=MissingSnapshots(FakeCluster(), {"default": repository}, clock),
+        missing=MissingSnapshots(FakeCluster(), KnownRepositories(FakeDocuments(), {"default": repository}), clock),
         histories=make_histories(FakeCluster()),
         locate=lambda name: name or repository,
         clock=clock,
@@ -498,7 +504,7 @@ class LeadingJobs:
         self.leadership = Leadership(
             cluster, holder=name, address=f"{name}:1", clock_ms=lambda: now().mono_ms, ttl_ms=1_000
         )
-        self.snapshots = Repositories(BackgroundThreads())
+        self.snapshots = Repositories(new_threads())
         self.jobs = Jobs(
             client=cluster,
             repositories=self.snapshots,

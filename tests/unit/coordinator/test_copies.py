@@ -16,6 +16,7 @@ import pytest
 
 from coordinator import copies
 from coordinator.copies import Copier
+from coordinator.known_repositories import KnownRepositories
 from coordinator.repositories import locate
 from coordinator.schedule.policies import BackupPolicy, Spec
 from coordinator.schedule.scheduler import PolicyStore
@@ -40,7 +41,9 @@ class Site:
         self.policies = PolicyStore(FakeCluster())
         self.histories = make_histories(FakeCluster())
         names = {"default": str(self.here), "offsite": str(self.there)}
+        self.known = KnownRepositories(FakeCluster(), names)
         self.copier = Copier(
+            known=self.known,
             policies=self.policies,
             cluster_id=lambda: "fake",
             histories=self.histories,
@@ -162,6 +165,15 @@ async def test_encrypted_snapshots_need_an_encrypted_copy(
     await asyncio.gather(*site.copier._running.values())
     assert "encrypted" in (await site.policy()).copy_state("offsite").last_error
     assert not site.there.exists()
+    with monkeypatch.context() as patch:
+        patch.delenv("QUIESCE_KEY_FILE")
+        create_repository(str(site.there), {}, 1)
+    while not (await site.policy()).alarm:
+        site.time_ms += HOUR
+        await site.copier.look()
+        await asyncio.gather(*site.copier._running.values())
+        assert "is not encrypted" in (await site.policy()).copy_state("offsite").last_error
+    assert [path.name for path in site.there.iterdir()] == ["format.json"]
 
 
 async def test_a_coordinator_that_no_longer_leads_stops_in_the_middle(

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.known_repositories import KnownRepositories
 from coordinator.missing import MissingSnapshots
 from quiesce.repository import open_repository, storage
 from quiesce.repository.copying import copy_snapshot
@@ -33,7 +34,7 @@ def test_a_snapshot_that_nobody_deleted_is_reported_until_it_is_back_or_given_up
     now = [START]
     cluster, copy = FakeCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
     repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
-    watch = MissingSnapshots(cluster, names, lambda: now[0])
+    watch = MissingSnapshots(cluster, KnownRepositories(cluster, names), lambda: now[0])
 
     def reported() -> list[str]:
         return [one.id for one in watch.summaries(place, repository.snapshot_ids())]
@@ -52,7 +53,7 @@ def test_a_snapshot_that_nobody_deleted_is_reported_until_it_is_back_or_given_up
         collect(repository, now[0])
         await watch.look(place)
         # Another coordinator learns it from the cluster.
-        other = MissingSnapshots(cluster, names, lambda: now[0])
+        other = MissingSnapshots(cluster, KnownRepositories(cluster, names), lambda: now[0])
         assert await other.refresh() == {"default": 2, "unused": 0}
         assert "since 2026-11-18" in other.summaries(place, ())[0].damage
         copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
@@ -63,7 +64,9 @@ def test_a_snapshot_that_nobody_deleted_is_reported_until_it_is_back_or_given_up
         # A new repository in the same place has nothing to miss.
         shutil.rmtree(place)
         await watch.look(place)
-        open_repository(place, create=True)
+        await KnownRepositories(cluster, names).remember(
+            place, open_repository(place, create=True).protection, accept=True
+        )
         await watch.look(place)
         assert reported() == []
 

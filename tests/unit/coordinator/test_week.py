@@ -33,7 +33,7 @@ from quiesce.records import Record
 from quiesce.snapshot import Manifest, ManifestPosition, TableSummary, Totals, encode_manifest, new_snapshot_id
 from quiesce.v1 import node_pb2
 from tests.unit.coordinator.drills.fakes import NoRuns
-from tests.unit.coordinator.fakes import NOTHING, FakeCluster
+from tests.unit.coordinator.fakes import NOTHING, FakeCluster, new_threads
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -116,6 +116,7 @@ class Shelf:
 
     def __init__(self) -> None:
         self.published = 0
+        self.known = new_threads().known
 
     async def check_writable(self, _location: str, *, create: bool) -> None:
         pass

@@ -9,7 +9,6 @@ import pytest
 
 from coordinator.backup.histories import HistoryDecisions, OwnLog, find_conflicts, inherit_decisions
 from coordinator.following import find_replacement
-from coordinator.repositories import BackgroundThreads
 from coordinator.retention.keeper import OtherSites, SnapshotOwner, carry_out, decide
 from coordinator.schedule.policies import Rules
 from quiesce.errors import HistoryConflict, NotAllowed, UnknownSnapshot
@@ -29,6 +28,7 @@ from tests.unit.coordinator.fakes import (
     make_keeper,
     make_snapshots_service,
     new_repository,
+    new_threads,
 )
 from tests.unit.quiesce.snapshot.test_history import FIRST, LATER, RESTORED, manifest, of_old_version
 
@@ -84,10 +84,10 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 ) -> None:
     repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
     publish(repository, "old", cluster_id, 5_000)
-    assert await histories.confirm_new(repository, BackgroundThreads(), dry_run=True)
+    assert await histories.confirm_new(repository, new_threads(), dry_run=True)
     with pytest.raises(HistoryConflict, match=f"{words}.*quiesce restore old .*snapshots new-history"):
         await histories.check(repository)
-    await histories.confirm_new(repository, BackgroundThreads(), dry_run=False)
+    await histories.confirm_new(repository, new_threads(), dry_run=False)
     await histories.check(repository)
 
     publish(repository, "new", "fake", 7)
@@ -117,8 +117,8 @@ async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path
     publish(repository, "old", "lost", 5)
     publish(repository, "new", "fake", 7)
     with pytest.raises(UnknownSnapshot):
-        await histories.find_other(repository, BackgroundThreads(), "id:fake")
-    await histories.take_over((await histories.find_other(repository, BackgroundThreads(), "lo"))[0])
+        await histories.find_other(repository, new_threads(), "id:fake")
+    await histories.take_over((await histories.find_other(repository, new_threads(), "lo"))[0])
     publish(repository, "later", "lost", 6)
     owner = SnapshotOwner("fake", "nightly", Rules(last=1), await histories.decisions())
     opened = open_repository(repository)

@@ -31,7 +31,7 @@ from quiesce import errors
 from quiesce.records import decode_document, encode_document
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository
+from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository, new_threads
 from tests.waiting import until
 
 
@@ -404,7 +404,7 @@ async def test_a_job_that_someone_else_ended_is_lost(monkeypatch: pytest.MonkeyP
 
 async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
-    snapshots = Repositories(BackgroundThreads())
+    snapshots = Repositories(new_threads())
     with pytest.raises(errors.LeaseLost):
         await snapshots.publish(repository, draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
     assert await snapshots.list(repository) == []
@@ -424,7 +424,7 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
 
 async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     repository, release = new_repository(tmp_path), threading.Event()
-    snapshots = Repositories(BackgroundThreads())
+    snapshots = Repositories(new_threads())
 
     def slow(*_: object) -> list[Any]:
         release.wait(30)

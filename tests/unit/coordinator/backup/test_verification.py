@@ -32,14 +32,14 @@ from coordinator.backup.model import (
 from coordinator.backup.replicas import ClusterSurvey, Judgement, ReplicaContentId, ReplicaStatus, judge
 from coordinator.backup.runner import BackupRunner
 from coordinator.documents import StoredDocument
-from coordinator.repositories import BackgroundThreads, Repositories
+from coordinator.repositories import Repositories
 from coordinator.runs import RunHistory
 from quiesce.errors import DamagedStore, NoCheckpoint, ReplicaDiverged, Unavailable
 from quiesce.records import RID
 from quiesce.repository import open_repository
 from quiesce.snapshot import decode_manifest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
-from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository
+from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 
@@ -288,7 +288,7 @@ async def test_a_fault_in_asking_is_no_fault_of_the_backup(cluster: FakeCluster,
 
 
 async def test_a_snapshot_comes_with_what_the_others_hold(cluster: FakeCluster, tmp_path: Path) -> None:
-    snapshots = Repositories(BackgroundThreads())
+    snapshots = Repositories(new_threads())
     job, _ = begin(BackupRequest("job", "r"), replace(POLICY, stall_ms=4_000), Moment(0, 0))
     runner = BackupRunner(
         job,

@@ -70,7 +70,7 @@ class FakeTemporaryCluster:
         await self._called("start")
 
     async def restore(
-        self, _repository: str, _snapshot_id: str, advance: Callable[[RestoreProgress], None]
+        self, _repository: str, _protection: object, _snapshot_id: str, advance: Callable[[RestoreProgress], None]
     ) -> RestoreProgress:
         advance(RestoreProgress(pages_done=1, pages_total=2))
         self.restoring.set()

@@ -15,7 +15,7 @@ from coordinator.backup.model import Moment
 from coordinator.drills.drill import Outcome, TimeLimits
 from coordinator.drills.drills import GONE_AFTER_MS, RestoreDrills
 from coordinator.drills.temporary_cluster import Scratch
-from coordinator.repositories import BackgroundThreads, Repositories
+from coordinator.repositories import Repositories
 from coordinator.schedule.policies import BackupPolicy, DrillSpec, Spec
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_message, spec_of
@@ -26,7 +26,7 @@ from quiesce.repository.summary import verified_times
 from quiesce.rpc import open_server
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
 from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
-from tests.unit.coordinator.fakes import FakeCluster, new_repository
+from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
 from tests.waiting import until
 
 HOUR = 3_600_000
@@ -44,7 +44,7 @@ class Coordinator:
         numbers = iter(range(1, 1_000))
         self.drills = RestoreDrills(
             client=cluster,
-            repositories=Repositories(BackgroundThreads()),
+            repositories=Repositories(new_threads()),
             scratch=self.scratch,
             make_cluster=lambda: self.temporary,
             limits=TimeLimits(),

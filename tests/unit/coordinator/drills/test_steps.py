@@ -27,7 +27,7 @@ from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
 from quiesce.repository import open_repository
 from quiesce.repository.summary import DrillRecord
 from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, put_snapshot
-from tests.unit.coordinator.fakes import new_repository
+from tests.unit.coordinator.fakes import new_repository, new_threads
 
 STEPS = [step for step in DrillStep if step is not DrillStep.DONE]
 BROKEN = errors.QuiesceError(detail="it broke")
@@ -56,6 +56,7 @@ class Steps:
         self.cluster._called = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
         self.recorded = Recorded()
+        self.known = new_threads().known
         loop = asyncio.get_running_loop()
         self.running = RunningDrill(
             Drill(id="d1", repository=location, snapshot_id="s1", started_ms=1_700_000_000_000),

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordinator.repositories import BackgroundThreads, Repositories, locate
+from coordinator.repositories import Repositories, locate
 from coordinator.schedule.policies import BackupPolicy, PolicyRuns, Spec
 from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
 from coordinator.schedule.service import POLICIES_SERVICE, PoliciesService, policy_message, spec_of
@@ -28,7 +28,7 @@ from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.database_pb2 import Database
 from tests.unit.coordinator.drills.fakes import NoRuns
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository
+from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository, new_threads
 from tests.waiting import until
 
 MINUTE = 60_000
@@ -535,7 +535,7 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
         raise errors.NoLeader
 
     for snapshot_id, ask, expected in (("one", known, policies), ("two", unknown, None)):
-        snapshots = Repositories(BackgroundThreads(), ask)
+        snapshots = Repositories(new_threads(), ask)
         await snapshots.publish(location, draft(location, snapshot_id, 2, 5), 5, {}, {})
         assert (await snapshots.manifest(location, snapshot_id)).policies == expected
 

@@ -33,7 +33,7 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.repository import Repository, open_repository, verify_snapshot
-from quiesce.snapshot.manifest import PolicyDocument
+from quiesce.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce.v1.node_pb2 import RestoreProgress
 from tests.unit.nodes.worker.snapshots import MemoryStore, changed_bytes, take, world
 
@@ -317,21 +317,25 @@ def test_what_the_command_refuses(
     assert not (tmp_path / "new").exists()
 
 
-def test_policies_come_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_policies_and_known_repositories_come_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     repository = open_repository(tmp_path / "repository", create=True)
     manifest, _ = take(world(pages=1), repository, "s1", publish=False)
     policies = [PolicyDocument("nightly", "{}"), PolicyDocument("weekly", "{}")]
-    repository.publish_manifest(msgspec.structs.replace(manifest, policies=policies))
+    known = [ProtectionDocument("/backups", "{}")]
+    repository.publish_manifest(msgspec.structs.replace(manifest, policies=policies, repositories=known))
     words = ["restore", "latest", f"--repository={tmp_path / 'repository'}", f"--data={tmp_path / 'new'}"]
     assert run(words) == 0
     assert "Policies restored, and paused: nightly, weekly." in capsys.readouterr().out
     store = Store(tmp_path / "new" / "node-2" / "store")
     with store.view() as view:
         [system] = [database for database in view.databases() if database.name == "system"]
-        assert [one.name for one in system.indexes if one.maintained] == ["Policy.name"]
+        assert [one.name for one in system.indexes if one.maintained] == ["Policy.name", "Protection.location"]
         [cluster] = next(one.cluster_ids for one in system.classes if one.name == "Policy")
         records = [record for batch in view.scan_cluster("system", cluster) for record in batch]
+        [cluster] = next(one.cluster_ids for one in system.classes if one.name == "Protection")
+        [[remembered]] = view.scan_cluster("system", cluster)
     store.close()
+    assert json.loads(remembered.body)["location"] == "/backups"
     assert [json.loads(record.body)["name"] for record in records] == ["nightly", "weekly"]
     # Nothing of it is part of the content, and the directory is in order.
     assert run(["check", str(tmp_path / "new" / "node-2")]) == 0

@@ -25,6 +25,7 @@ from quiesce.errors import (
     DamagedStore,
     LeaseLost,
     QuiesceError,
+    RepositoryChanged,
     RepositoryMissing,
     SnapshotWorkerFailed,
     UnknownDatabase,
@@ -111,6 +112,8 @@ def test_the_next_one_reuses_all_of_it(checkpoint: Path, repository: Path) -> No
         (["--log-index=999"], DamagedStore),
         (["--database=moon"], UnknownDatabase),
         (["--repository=/nonexistent/repository"], RepositoryMissing),
+        (["--encrypted"], RepositoryChanged),
+        (["--repository-id=another"], RepositoryChanged),
         (["--checkpoint=/nonexistent/checkpoint"], DamagedStore),
     ],
 )

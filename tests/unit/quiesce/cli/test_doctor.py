@@ -34,6 +34,7 @@ from quiesce.v1.node_pb2 import (
     NodeStatus,
 )
 from quiesce.v1.policy_pb2 import Policy, PolicyDrill, PolicySpec
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
 NOW_MS = 1_800_000_000_000
 SILENT = NoAnswer(addresses="10.0.0.2:7101", seconds=5, detail="timed out")
@@ -114,6 +115,8 @@ WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("backups", view(policies=[policy(last_verified_ms=0)]), "warning", "nightly: never"),
     ("backups", view(policies=[policy(last_verified_ms=NOW_MS - 60 * DAY_MS)]), "warning", "60 d ago"),
     ("backups", view(policies=[policy(drill=PolicyDrill(failures=1, last_error="damaged"))]), "error", "damaged"),
+    ("repositories", view(repositories=SILENT), "warning", "not known"),
+    ("repositories", view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error", "cannot be"),
 ]  # fmt: skip
 
 

@@ -47,6 +47,8 @@ def make_address(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: py
     server: S3Server = request.getfixturevalue("s3")
     if request.param == "bucket":
         return lambda: server.address(os.urandom(8).hex())
+    # Tests copy snapshots to these plain directories.
+    monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", f"{tmp_path}/copy,{tmp_path}/other")
     key = generate_key()
     (tmp_path / "key").write_text(key)
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))

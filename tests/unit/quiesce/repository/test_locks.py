@@ -44,7 +44,8 @@ def address(request: pytest.FixtureRequest, s3: S3Server, tmp_path: Path, monkey
     found = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
     keys = {"cluster": generate_key()} if request.param == "encrypted" else {}
     (tmp_path / "key").write_text("".join(keys.values()))
-    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key"))
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "key") if keys else "")
+    monkeypatch.setenv("QUIESCE_PLAIN_REPOSITORIES", str(tmp_path / "rescued"))
     create_repository(found, keys, clock_ms(), DAYS)
     return found
 

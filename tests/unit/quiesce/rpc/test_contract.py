@@ -74,6 +74,7 @@ LIMITS = {
     "Policy.warnings": 8,
     "PolicySpec.copy_to": 8,
     "Record.body": 0,  # Answers to writes have no bodies.
+    "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
     "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
     "RetentionDecision.reasons": 100,

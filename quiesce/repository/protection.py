@@ -1,0 +1,111 @@
+"""The protection of a repository: its identity, encryption and locks, and the rules that keep them from weakening.
+
+The format file states the protection, but an attacker with write access to the storage can replace that file. So
+`open_repository` compares it with two sources outside of the storage: the environment of this process, and what the
+cluster remembers.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+from quiesce.errors import RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
+from quiesce.paths import Bucket, repository_place
+from quiesce.text import protection_text
+from quiesce.v1.node_pb2 import RepositoryProtection
+
+KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
+# The addresses, separated by commas, of repositories that may be plain although a key is configured.
+PLAIN_VARIABLE = "QUIESCE_PLAIN_REPOSITORIES"
+
+
+class Protection(NamedTuple):
+    """The id, encryption and locks of a repository. Without locks, `lock_days` is 0.
+
+    As an expectation, a value with an id must match exactly. A value without an id is a minimum.
+    """
+
+    id: str = ""
+    encrypted: bool = False
+    lock_days: int = 0
+
+    @classmethod
+    def from_message(cls, message: RepositoryProtection) -> Protection:
+        """Return the value of a protocol message."""
+        return cls(message.id, message.encrypted, message.lock_days)
+
+    def to_message(self) -> RepositoryProtection:
+        """Return the protocol message."""
+        return RepositoryProtection(id=self.id, encrypted=self.encrypted, lock_days=self.lock_days)
+
+    def satisfies(self, expected: Protection) -> bool:
+        """Return whether a repository with this protection meets an expectation."""
+        if expected.id:
+            return self == expected
+        return self.encrypted >= expected.encrypted and self.lock_days >= expected.lock_days
+
+    def __str__(self) -> str:
+        return protection_text(self.encrypted, self.lock_days) + (f" (id {self.id})" if self.id else "")
+
+
+# The expectation that every repository meets.
+ANY_PROTECTION = Protection()
+
+
+def needs_encryption(place: Path | Bucket) -> bool:
+    """Return whether this process has a key configured, and the operator has not exempted the repository.
+
+    The variable counts even if its file is missing or empty: a secret that was not mounted must not disable encryption.
+
+    Raises:
+        UnsupportedAddress: the list of exempted repositories contains an invalid address.
+    """
+    if not os.environ.get(KEY_FILE_VARIABLE):
+        return False
+    # The exemption names an address, because the storage can claim any id.
+    exempted = filter(str.strip, os.environ.get(PLAIN_VARIABLE, "").split(","))
+    return _present(place) not in {_present(repository_place(address)) for address in exempted}
+
+
+def _present(place: Path | Bucket) -> str:
+    """Return the address of a repository without `as-of`."""
+    return str(place._replace(as_of="") if isinstance(place, Bucket) else place)
+
+
+def check_protection(place: Path | Bucket, actual: Protection, expected: Protection) -> None:
+    """Check the protection that the storage claims for a repository.
+
+    Raises:
+        RepositoryNotEncrypted: a key is configured, and the repository is plain.
+        RepositoryChanged: the repository does not meet the expectation.
+    """
+    if not actual.encrypted and needs_encryption(place):
+        raise RepositoryNotEncrypted(repository=place, address=shlex.quote(_present(place)))
+    if not actual.satisfies(expected):
+        raise RepositoryChanged(repository=place, expected=expected, actual=actual, address=shlex.quote(str(place)))
+
+
+def check_creatable(place: Path | Bucket, minimum: Protection) -> None:
+    """Check that a backup or a copy may create a repository by itself. Raises RepositoryMissing with the remedy."""
+    if minimum.encrypted or needs_encryption(place):
+        # With the cluster's key alone, the snapshots would be lost together with the cluster.
+        reason = "it must be encrypted, and that needs a recovery key"
+    elif minimum.lock_days and not isinstance(place, Bucket):
+        reason = f"it should lock snapshots for {minimum.lock_days} days, and only a bucket can do that"
+    else:
+        return
+    raise RepositoryMissing(repository=place, detail=f"{reason}. Create it with `{init_command(place, minimum)}`")
+
+
+def init_command(place: Path | Bucket, minimum: Protection) -> str:
+    """Return the command that creates a repository with this encryption and, in a bucket, with these locks."""
+    words = ["quiesce", "repository", "init", _present(place)]
+    if minimum.encrypted or needs_encryption(place):
+        key_file = os.environ.get(KEY_FILE_VARIABLE) or "cluster.key"
+        words += ["--key-file", key_file, "--recovery-key-file", "recovery.key"]
+    if minimum.lock_days and isinstance(place, Bucket):
+        words += ["--lock-days", str(minimum.lock_days)]
+    return shlex.join(words)
