@@ -22,6 +22,7 @@ from quiesce.errors import (
     StaleVersion,
     UnknownClass,
     UnknownDatabase,
+    after_change,
 )
 from quiesce.records import RID
 from quiesce.system import SYSTEM, document_class
@@ -30,6 +31,7 @@ from quiesce.v1.record_pb2 import Operation
 log = structlog.get_logger()
 
 Value = TypeVar("Value")
+_LOST_WRITE = "A write got no answer, and may have been applied"
 
 
 @dataclass(slots=True)
@@ -108,7 +110,9 @@ class DocumentStore(Generic[Value]):
             written = await self._client.write(SYSTEM, operations)
         except OutcomeUnknown:
             # If the document was written, return it. Otherwise a job would exist that no coordinator runs.
-            for entry in await self.load():
+            with after_change(_LOST_WRITE):
+                entries = await self.load()
+            for entry in entries:
                 if entry.value == value:
                     return entry
             raise
@@ -133,7 +137,8 @@ class DocumentStore(Generic[Value]):
             before = entry.unsure
             if isinstance(error, OutcomeUnknown):
                 entry.unsure = value
-            found = (await self._client.get(SYSTEM, [entry.rid])).get(entry.rid)
+            with after_change(_LOST_WRITE, happened=isinstance(error, OutcomeUnknown)):
+                found = (await self._client.get(SYSTEM, [entry.rid])).get(entry.rid)
             if found is None or (written := self._class.decode(found.document())) not in (value, before):
                 raise
             version = found.version

@@ -11,7 +11,7 @@ import errno
 import functools
 import inspect
 import string
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC
 from typing import Any, ClassVar
 
@@ -253,6 +253,34 @@ class OutcomeUnknown(QuiesceError, status=Status.UNKNOWN, scope=Scope.CLUSTER):
     """
 
 
+class FailedAfterChange(OutcomeUnknown):
+    """{change}. A later step failed with this error: "{cause}" Check the result before you repeat the request."""
+
+
+def denies_change(error: QuiesceError) -> bool:
+    """Return whether an error tells the caller that nothing was changed, or that it may repeat the request."""
+    return isinstance(error, NotApplied) or error.retryable
+
+
+@contextlib.contextmanager
+def after_change(change: str, *, happened: bool = True) -> Iterator[None]:
+    """Run the steps that follow a change. Their errors must not tell the caller that nothing was changed.
+
+    Args:
+        change: a sentence that says what was, or may have been, changed.
+        happened: False: there was no such change, and errors pass.
+
+    Raises:
+        FailedAfterChange: a step raised an error that denies any change. This error is the `__cause__`.
+    """
+    try:
+        yield
+    except QuiesceError as error:
+        if happened and denies_change(error):
+            raise FailedAfterChange(change=change, cause=error.message()) from error
+        raise
+
+
 class SessionExpired(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Session {session_id} does not exist or has expired. Open a new session."""
 
@@ -283,6 +311,9 @@ class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CL
 
 class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
     """The request is not valid: {detail}."""
+
+    # True: it stands for a bare gRPC status, which a proxy or gRPC itself may have sent.
+    untyped: bool = False
 
 
 class UnknownContext(QuiesceError, status=Status.NOT_FOUND):

@@ -515,7 +515,7 @@ class Users:
         request, found = access_pb2.ListUsersRequest(max_response_bytes=MESSAGE_BYTES), builtins.list[User]()
         while True:
             answer = await self._calls.change(
-                lambda node: node.users.List, request, "listing the users", Repetition.SAME
+                lambda node: node.users.List, request, "listing the users", Repetition.NONE
             )
             found += answer.users
             if not answer.next_page_token:

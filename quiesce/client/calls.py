@@ -41,6 +41,7 @@ from quiesce.errors import (
     QuiesceError,
     Unavailable,
     WrongCluster,
+    after_change,
 )
 from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
@@ -50,6 +51,8 @@ from quiesce.v1 import node_pb2
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 ATTEMPT_TIMEOUT_S = 2.0
+# The refusal of a retry says nothing about the attempts before it.
+LOST_ATTEMPT = "An attempt got no answer, and may have been applied"
 
 
 class Calls:
@@ -190,7 +193,8 @@ class Calls:
         if self.routing.doubtful:
             self.discovery.keep_up()
         if final or not again:
-            raise attempts.verdict(error, now_s)
+            with after_change(LOST_ATTEMPT, happened=attempts.unsure and attempts.repetition is not Repetition.NONE):
+                raise attempts.verdict(error, now_s)
 
 
 async def _take_slot(slots: asyncio.Semaphore, attempts: Attempts) -> None:

@@ -14,10 +14,17 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from quiesce.client import schema
 from quiesce.client.admin import Admin, AuditLog, Users
 from quiesce.client.answers import Found, Lookup, Scan, Written, scan_batches
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S, Calls, Repetition
+from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, Calls, Repetition
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.writes import Writes, check_batch
-from quiesce.errors import InvalidRequest, InvalidSchemaChange, OutcomeUnknown, from_reason
+from quiesce.errors import (
+    FailedAfterChange,
+    InvalidRequest,
+    InvalidSchemaChange,
+    OutcomeUnknown,
+    after_change,
+    from_reason,
+)
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.v1 import database_pb2, record_pb2
@@ -548,7 +555,8 @@ class AsyncClient:
             timeout_s: seconds for the changes, and then for any progress of a new index.
 
         Raises:
-            InvalidSchemaChange, UnknownClass, DuplicateKey, ...: nothing was changed, or a large index was not built.
+            InvalidSchemaChange, UnknownClass, DuplicateKey, ...: nothing was changed.
+            FailedAfterChange: a large index was not built, and the other changes remain.
             OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
         """
         request = arguments.message(
@@ -560,7 +568,8 @@ class AsyncClient:
         database = await self._calls.change(
             lambda node: node.databases.AlterSchema, request, "changing the schema", Repetition.TWICE, timeout_s
         )
-        return await self._built(database, changes, timeout_s)
+        with after_change("The schema was changed, except for an index", happened=len(request.changes) > 1):
+            return await self._built(database, changes, timeout_s)
 
     async def publish_database(self, name: str, *, replaces: str = "") -> Database:
         """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
@@ -590,8 +599,12 @@ class AsyncClient:
             changed = await self._calls.change(
                 lambda node: node.databases.AlterSchema, request, "changing the schema", Repetition.SAME, timeout_s
             )
-        except InvalidSchemaChange:
-            changed = await self.database(database)
+        except (InvalidSchemaChange, FailedAfterChange) as error:
+            retried = isinstance(error, FailedAfterChange)
+            if retried and not isinstance(error.__cause__, InvalidSchemaChange):
+                raise
+            with after_change(LOST_ATTEMPT, happened=retried):
+                changed = await self.database(database)
             if not schema.is_applied(change, changed):
                 raise
         await self._built(changed, [change], timeout_s)
@@ -604,7 +617,8 @@ class AsyncClient:
         while waiting := [index for index in database.indexes if index.name in names and index.HasField("build")]:
             for index in waiting:
                 if index.build.failure:
-                    await self.drop_index(database.name, index.name)
+                    with after_change(f"Index `{index.name}` was created, cannot be built, and must be dropped"):
+                        await self.drop_index(database.name, index.name)
                     raise from_reason(index.build.failure, dict(index.build.fields))
             count = sum(index.build.records for index in waiting)
             if count != records:
@@ -613,7 +627,8 @@ class AsyncClient:
                 detail = f"index `{waiting[0].name}` is still being built, and made no progress for {limit_s:g} s"
                 raise OutcomeUnknown(detail=detail)
             await asyncio.sleep(_BUILD_LOOK_S)
-            database = await self.database(database.name)
+            with after_change(f"Index `{waiting[0].name}` was created, and is being built"):
+                database = await self.database(database.name)
             if gone := {index.name for index in waiting} - {index.name for index in database.indexes}:
                 detail = f"index `{min(gone)}` was dropped while it was being built"
                 raise InvalidSchemaChange(database=database.name, detail=detail)

@@ -16,15 +16,19 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from quiesce.client.calls import LOST_ATTEMPT, Repetition, ambiguous
 from quiesce.client.connections import Answer, Connections, Request, split_addresses
 from quiesce.errors import (
     DeadlineExceeded,
     FileUnusable,
     JobTakenOver,
+    NotAllowed,
+    NotAuthenticated,
     NotLeading,
     QuiesceError,
     ServerOverloaded,
     Unavailable,
+    after_change,
 )
 from quiesce.limits import MESSAGE_BYTES, WINDOW_BYTES
 from quiesce.records import arguments
@@ -122,19 +126,21 @@ class CoordinatorClient(Generic[Stub]):
         request: Request,
         operation: str,
         *,
-        once: bool = False,
+        repetition: Repetition = Repetition.NONE,
     ) -> Answer:
-        """Call until a coordinator answers. With `once`, do not repeat a request that may have taken effect."""
-        deadline = time.monotonic() + FAILOVER_S
+        """Call until a coordinator answers, unless a second attempt could make a change twice."""
+        deadline, unsure = time.monotonic() + FAILOVER_S, False
         while True:
-            try:
-                return await self._connections.call(self._address, select, request, operation, self._timeout_s)
-            except ServerOverloaded:
-                if time.monotonic() >= deadline:
-                    raise
-                await asyncio.sleep(_PAUSE_S)
-            except (NotLeading, Unavailable, DeadlineExceeded) as error:
-                await self._move_on(error, deadline, once=once)
+            with after_change(LOST_ATTEMPT, happened=unsure):
+                try:
+                    return await self._connections.call(self._address, select, request, operation, self._timeout_s)
+                except ServerOverloaded:
+                    if time.monotonic() >= deadline:
+                        raise
+                    await asyncio.sleep(_PAUSE_S)
+                except (NotLeading, Unavailable, DeadlineExceeded) as error:
+                    await self._move_on(error, deadline, repetition)
+                    unsure |= repetition is not Repetition.NONE and ambiguous(error)
 
     async def _pages(
         self, select: Callable[[Stub], UnaryUnaryMultiCallable[Request, Answer]], request: Request, operation: str
@@ -160,10 +166,10 @@ class CoordinatorClient(Generic[Stub]):
         request: Request,
         operation: str,
         *,
-        once: bool = False,
+        repetition: Repetition = Repetition.NONE,
     ) -> AsyncGenerator[Answer, None]:
-        """Yield the answers of a stream. Try other coordinators only before the first answer. `once`: see `_call`."""
-        deadline = time.monotonic() + FAILOVER_S
+        """Yield the answers of a stream. Try other coordinators only before the first answer."""
+        deadline, unsure = time.monotonic() + FAILOVER_S, False
         while True:
             answers = self._answers(select, request, operation)
             answered = False
@@ -175,7 +181,11 @@ class CoordinatorClient(Generic[Stub]):
                 if answered:
                     self.turn_to_another(error)
                     raise
-                await self._move_on(error, deadline, once=once)
+                await self._move_on(error, deadline, repetition)
+                unsure |= repetition is not Repetition.NONE and ambiguous(error)
+            except QuiesceError:
+                with after_change(LOST_ATTEMPT, happened=unsure and not answered):
+                    raise
             else:
                 return
             finally:
@@ -192,14 +202,14 @@ class CoordinatorClient(Generic[Stub]):
         )
 
     async def _move_on(
-        self, error: NotLeading | Unavailable | DeadlineExceeded, deadline: float, *, once: bool
+        self, error: NotLeading | Unavailable | DeadlineExceeded, deadline: float, repetition: Repetition
     ) -> None:
         """Switch to another coordinator. Raise `error` instead if a further attempt is impossible or unsafe."""
         # Another coordinator has named this address. If all have restarted with new addresses, that leader is gone.
         named = self._address not in self._addresses
         # Switch even if the error is raised. Otherwise the next call would wait for the same silent process.
         self.turn_to_another(error)
-        safe = not once or (isinstance(error, Unavailable) and error.never_sent)
+        safe = repetition is not Repetition.TWICE or (isinstance(error, Unavailable) and error.never_sent)
         again = isinstance(error, NotLeading) or (safe and (named or len(self._addresses) > 1))
         if not again or time.monotonic() >= deadline:
             raise error
@@ -261,7 +271,7 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             # If this request is repeated after a lost answer, it follows the job that the first request started.
             request_id=uuid.uuid4().hex,
         )
-        return self._follow(self._read(lambda stub: stub.Create, request, "the backup"))
+        return self._follow(self._read(lambda stub: stub.Create, request, "the backup", repetition=Repetition.SAME))
 
     async def preview(
         self, *, databases: Sequence[str] = (), node_id: int = 0, drain: Drain.ValueType = DRAIN_AUTO
@@ -303,6 +313,9 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
                     self.turn_to_another(error)
                 await asyncio.sleep(_AGAIN_S)
                 answers = self._watch(job_id)
+            except (NotAuthenticated, NotAllowed, ServerOverloaded):
+                with after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
+                    raise
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job."""
@@ -310,6 +323,7 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             lambda stub: stub.Cancel,
             arguments.message(backup_pb2.CancelJobRequest, job_id=job_id),
             "cancelling the job",
+            repetition=Repetition.SAME,
         )
 
     async def get(self, job_id: str) -> Job:
@@ -385,7 +399,7 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             ],
             exclusions=exclusions,
         )
-        return self._read(lambda stub: stub.Restore, request, "the restore", once=True)
+        return self._read(lambda stub: stub.Restore, request, "the restore", repetition=Repetition.TWICE)
 
     async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
         """Let the cluster back up after HistoryConflict. Return the snapshots of the other histories, which stay."""
@@ -423,7 +437,7 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         request = arguments.message(
             snapshot_pb2.DeleteSnapshotRequest, repository=repository, snapshot_id=snapshot_id, force=force
         )
-        await self._call(lambda stub: stub.Delete, request, "deleting the snapshot", once=True)
+        await self._call(lambda stub: stub.Delete, request, "deleting the snapshot", repetition=Repetition.TWICE)
 
     async def pin(self, snapshot_id: str, reason: str, *, by: str = "", repository: str = "") -> str:
         """Protect a snapshot from removal until it is unpinned, and return its id.
@@ -434,12 +448,16 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         request = arguments.message(
             snapshot_pb2.PinSnapshotRequest, repository=repository, snapshot_id=snapshot_id, reason=reason, by=by
         )
-        return (await self._call(lambda stub: stub.Pin, request, "pinning the snapshot", once=True)).snapshot_id
+        return (
+            await self._call(lambda stub: stub.Pin, request, "pinning the snapshot", repetition=Repetition.TWICE)
+        ).snapshot_id
 
     async def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
         """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`."""
         request = arguments.message(snapshot_pb2.UnpinSnapshotRequest, repository=repository, snapshot_id=snapshot_id)
-        return (await self._call(lambda stub: stub.Unpin, request, "unpinning the snapshot", once=True)).pins
+        return (
+            await self._call(lambda stub: stub.Unpin, request, "unpinning the snapshot", repetition=Repetition.TWICE)
+        ).pins
 
     async def list_repositories(self, repository: str = "") -> builtins.list[snapshot_pb2.RepositoryStatus]:
         """Return the expected and the actual protection of one repository of the coordinator; empty: of all."""
@@ -480,7 +498,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             lambda stub: stub.Create,
             arguments.message(policy_pb2.CreatePolicyRequest, spec=spec),
             "creating the policy",
-            once=True,
+            repetition=Repetition.TWICE,
         )
 
     async def update(self, name: str, spec: PolicySpec, fields: Sequence[str]) -> Policy:
@@ -501,7 +519,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             spec=spec,
             fields=arguments.message(FieldMask, paths=arguments.items("fields", fields, "names of fields")),
         )
-        return await self._call(lambda stub: stub.Update, request, "changing the policy")
+        return await self._call(lambda stub: stub.Update, request, "changing the policy", repetition=Repetition.SAME)
 
     async def list(self) -> builtins.list[Policy]:
         """Return all policies, ordered by name, without their histories."""
@@ -517,7 +535,10 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
     async def pause(self, name: str) -> Policy:
         """Pause a policy. It starts no further runs."""
         return await self._call(
-            lambda stub: stub.Pause, arguments.message(policy_pb2.PausePolicyRequest, name=name), "pausing the policy"
+            lambda stub: stub.Pause,
+            arguments.message(policy_pb2.PausePolicyRequest, name=name),
+            "pausing the policy",
+            repetition=Repetition.SAME,
         )
 
     async def resume(self, name: str) -> Policy:
@@ -526,6 +547,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             lambda stub: stub.Resume,
             arguments.message(policy_pb2.ResumePolicyRequest, name=name),
             "resuming the policy",
+            repetition=Repetition.SAME,
         )
 
     async def run(self, name: str) -> Policy:
@@ -534,7 +556,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             lambda stub: stub.Run,
             arguments.message(policy_pb2.RunPolicyRequest, name=name),
             "running the policy",
-            once=True,
+            repetition=Repetition.TWICE,
         )
 
     async def delete(self, name: str) -> None:
@@ -543,7 +565,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             lambda stub: stub.Delete,
             arguments.message(policy_pb2.DeletePolicyRequest, name=name),
             "deleting the policy",
-            once=True,
+            repetition=Repetition.TWICE,
         )
 
     async def list_next_runs(self, name: str = "", *, count: int = 10, since_ms: int = 0) -> builtins.list[NextRun]:
@@ -573,7 +595,9 @@ class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
     async def apply(self, policy: str) -> ApplyRetentionResponse:
         """Remove the snapshots that the rules of a policy do not keep. Raises UnknownPolicy."""
         request = arguments.message(retention_pb2.ApplyRetentionRequest, policy=policy)
-        return await self._call(lambda stub: stub.Apply, request, "carrying out the retention")
+        return await self._call(
+            lambda stub: stub.Apply, request, "carrying out the retention", repetition=Repetition.SAME
+        )
 
     async def collect(
         self, *, repository: str = "", dry_run: bool = False, grace_ms: int | None = None
@@ -582,7 +606,7 @@ class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
         request = arguments.message(
             retention_pb2.CollectGarbageRequest, repository=repository, dry_run=dry_run, grace_ms=grace_ms
         )
-        return await self._call(lambda stub: stub.Collect, request, "collecting garbage")
+        return await self._call(lambda stub: stub.Collect, request, "collecting garbage", repetition=Repetition.SAME)
 
 
 class Drills(CoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
@@ -605,7 +629,7 @@ class Drills(CoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
         request = arguments.message(
             drill_pb2.RunDrillRequest, snapshot_id=snapshot_id, repository=repository, policy=policy
         )
-        return self._read(lambda stub: stub.Run, request, "the drill", once=True)
+        return self._read(lambda stub: stub.Run, request, "the drill", repetition=Repetition.TWICE)
 
     async def list(self, *, limit: int = 0) -> builtins.list[DrillReport]:
         """Return the restore drills, the newest first."""

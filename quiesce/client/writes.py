@@ -12,20 +12,41 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import cast
 
-from quiesce.client.calls import Attempts, Calls, Repetition, ambiguous, why
+from quiesce.client.calls import LOST_ATTEMPT, Attempts, Calls, Repetition, ambiguous, why
 from quiesce.client.routing import To
 from quiesce.errors import (
     BatchTooLarge,
+    ConstraintViolated,
+    DatabaseImporting,
+    DatabaseNotImporting,
+    DuplicateKey,
     EarlierWriteOpen,
+    EngineCluster,
+    FailedAfterChange,
+    IndexNotBuilt,
+    IndexNotMaintained,
+    InvalidDocument,
     InvalidRequest,
     NoAnswer,
+    NotAuthenticated,
     OutcomeForgotten,
     OutcomeUnknown,
     Overloaded,
+    PositionTaken,
     QuiesceError,
     RecordTooLarge,
     SessionExpired,
+    StaleVersion,
+    UnexpectedFault,
+    UnknownClass,
+    UnknownDatabase,
+    UnknownIndex,
+    UnknownRecord,
+    UnknownRecordCluster,
+    WrongCluster,
+    denies_change,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, counted_operations
 from quiesce.records import arguments
@@ -74,6 +95,19 @@ class Session:
 
 # The part of a write's time that is reserved for settling the write if its answer is lost.
 SETTLING = 0.2
+
+
+# The errors with which the log can refuse a write. Any other answer to a settling request is about that request itself.
+STORED_ERRORS = (
+    BatchTooLarge, ConstraintViolated, DatabaseImporting, DatabaseNotImporting, DuplicateKey, EngineCluster,
+    IndexNotBuilt, IndexNotMaintained, InvalidDocument, InvalidRequest, PositionTaken, RecordTooLarge, StaleVersion,
+    UnexpectedFault, UnknownClass, UnknownDatabase, UnknownIndex, UnknownRecord, UnknownRecordCluster,
+)  # fmt: skip
+
+
+def _is_stored_outcome(error: QuiesceError) -> bool:
+    """Return whether the error of a settling request is the outcome that the cluster keeps for its number."""
+    return isinstance(error, STORED_ERRORS) and not (isinstance(error, InvalidRequest) and error.untyped)
 
 
 @dataclass(eq=False, slots=True)
@@ -145,8 +179,8 @@ class Writes:
                 if attempts.unsure:
                     # The first attempt may have been applied before the cluster deleted the session.
                     raise OutcomeUnknown(detail=error.message()) from None
-            except QuiesceError:
-                if not attempts.unsure:
+            except QuiesceError as error:
+                if not attempts.unsure and denies_change(error):
                     number.close()
                     raise
                 whole.last = attempts.last
@@ -164,6 +198,7 @@ class Writes:
 
         Raises:
             EarlierWriteOpen: a write could not be settled within the time of the call.
+            NotAuthenticated, WrongCluster: the cluster refuses all calls of this client.
         """
         while self._left:
             remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
@@ -173,6 +208,13 @@ class Writes:
             await asyncio.wait({settling}, timeout=remaining_s)
             if settling.done():
                 settling.result()
+                refusal = self._unsettled.__cause__ if isinstance(self._unsettled, FailedAfterChange) else None
+                if self._left and isinstance(refusal, QuiesceError):
+                    # Further attempts would be refused too.
+                    if isinstance(refusal, NotAuthenticated | WrongCluster):
+                        raise type(refusal)(**refusal.fields)
+                    seconds = f"{time.monotonic() - attempts.started_s:.3g}"
+                    raise EarlierWriteOpen(seconds=seconds, detail=refusal.message())
 
     async def close(self) -> None:
         """Cancel the tasks that open a session or settle writes."""
@@ -198,7 +240,7 @@ class Writes:
         """Close a number, and return the answer to its write. The answer has no records if nothing was applied.
 
         Raises:
-            OutcomeUnknown: the cluster did not answer, or has deleted the outcome.
+            OutcomeUnknown: the cluster did not answer, refused to answer, or has deleted the outcome.
             QuiesceError: the error with which the write was refused.
         """
         session = number.session
@@ -213,12 +255,16 @@ class Writes:
         except (SessionExpired, OutcomeForgotten) as error:
             number.close()
             raise OutcomeUnknown(detail=error.message()) from None
-        except QuiesceError as error:
+        except QuiesceError as raised:
+            error = cast("QuiesceError", raised.__cause__) if isinstance(raised, FailedAfterChange) else raised
+            if _is_stored_outcome(error):
+                number.close()
+                raise error from None
             if error.retryable or ambiguous(error):
                 attempts.unsure = True
                 raise attempts.given_up() from None
-            number.close()
-            raise
+            # This request did not reach the log, so the number stays open.
+            raise FailedAfterChange(change=LOST_ATTEMPT, cause=error.message()) from error
         number.close()
         return answer
 
@@ -244,6 +290,8 @@ class Writes:
             tried |= new
             await asyncio.gather(*map(settle, new))
             self._wake()
+        if not self._left:
+            self._unsettled = None
 
     async def _room(self, attempts: Attempts) -> Session:
         """Return the session as soon as it accepts another write."""

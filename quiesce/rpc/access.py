@@ -27,7 +27,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from quiesce.audit import AuditTrail
-from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError
+from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, after_change
 from quiesce.rpc.tls import AUTHORIZATION, BEARER
 from quiesce.system import SYSTEM
 from quiesce.text import clock_ms
@@ -90,6 +90,8 @@ _OTHER_SERVICES = {
 _UNRECORDED = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT_MONITOR, RIGHT_COORDINATE, RIGHT_AUDIT}
 # A backup makes this call every few seconds.
 _RENEWAL = "/quiesce.v1.Node/RenewDrain"
+# Its right is `read`, but its parts may be writes.
+_COMBINE = "/quiesce.v1.Records/Combine"
 _RECORDED = {
     f"/quiesce.v1.{method}" for method in ("Users/LogIn", "Users/SetPassword", "Users/RevokeTokens", "Transfers/Export")
 }
@@ -290,7 +292,8 @@ class UserStream:
         self._streams.discard(self)
         if self._lost is not None and kind is asyncio.CancelledError:
             self._task.uncancel()
-            raise self._lost from None
+            with after_change("The operation has begun, and may take effect", happened=self._access.changes):
+                raise self._lost from None
 
     async def check_again(self) -> None:
         """End the stream if its user could not begin it now."""
@@ -330,6 +333,11 @@ class MethodAccess:
     def exists(self) -> bool:
         """Whether the protocol has this method."""
         return self._needed != RIGHT_UNSPECIFIED
+
+    @property
+    def changes(self) -> bool:
+        """Whether a call of this method may change something."""
+        return self._needed not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE
 
     async def admit(self, context: Context) -> None:
         """Find the caller, and check its right, before the request is read.

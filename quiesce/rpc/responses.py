@@ -71,6 +71,12 @@ async def end_with(context: grpc.aio.ServicerContext[Any, Any], status: grpc.Sta
     raise AssertionError  # abort never returns
 
 
+def _untyped_refusal(detail: str) -> QuiesceError:
+    error = errors.InvalidRequest(detail=detail)
+    error.untyped = True
+    return error
+
+
 def error_of(
     error: grpc.RpcError, *, addresses: str, seconds: float = 0.0, operation: str = "the call"
 ) -> QuiesceError:
@@ -91,9 +97,9 @@ def error_of(
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return errors.DeadlineExceeded(operation=operation, seconds=f"{seconds:g}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED | grpc.StatusCode.INVALID_ARGUMENT:
-            return errors.InvalidRequest(detail=text)
+            return _untyped_refusal(text)
         case grpc.StatusCode.UNIMPLEMENTED:
             detail = f"{addresses} does not offer this service. Check whether it is a node or a coordinator"
-            return errors.InvalidRequest(detail=detail)
+            return _untyped_refusal(detail)
         case _:
             return QuiesceError(detail=f"{failed.code().name}: {text}")

@@ -7,8 +7,7 @@ repeated.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from quiesce.errors import (
     BatchTooLarge,
@@ -73,34 +72,24 @@ def write_with_retries(database: DatabaseAccess, attempt: Callable[[], tuple[lis
 
 
 class StatementProgress:
-    """Counts the records that a statement has changed."""
+    """Context manager for the transactions of a statement. It counts the records that they have changed.
+
+    Raises:
+        PartlyApplied: the block failed after records were changed.
+    """
 
     def __init__(self) -> None:
         self.applied = 0
 
-    def step(self, work: Callable[[], Result]) -> Result:
-        """Execute one step of the statement.
+    def __enter__(self) -> Self:
+        return self
 
-        Raises:
-            PartlyApplied: the step failed after earlier steps had changed records.
-        """
-        try:
-            return work()
-        except QuiesceError as error:
-            if self.applied:
-                raise PartlyApplied(applied=self.applied, cause=error.message()) from error
-            raise
-        except KeyboardInterrupt:
-            if self.applied:
-                raise PartlyApplied(
-                    applied=self.applied,
-                    cause="it was interrupted, and the transaction under way may be applied or not",
-                ) from None
-            raise
-
-    def add(self, work: Callable[[], int]) -> None:
-        """Execute a step that returns the number of changed records, and add that number."""
-        self.applied += self.step(work)
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if self.applied and isinstance(error, QuiesceError):
+            raise PartlyApplied(applied=self.applied, cause=error.message()) from error
+        if self.applied and isinstance(error, KeyboardInterrupt):
+            cause = "it was interrupted, and the transaction under way may be applied or not"
+            raise PartlyApplied(applied=self.applied, cause=cause) from None
 
 
 def transaction_batches(elements: Iterable[RecordRow]) -> Iterator[list[RecordRow]]:
@@ -241,10 +230,9 @@ class Changes:
         return self._delete_edges(edges, wanted) if links else 0
 
     def _delete_vertices(self, statement: Delete) -> int:
-        progress = StatementProgress()
-        with self._database.view() as view:
+        with StatementProgress() as progress, self._database.view() as view:
             queries = Queries(view)
-            for element in _matching(statement, queries, queries.context(statement), progress):
+            for element in _matching(statement, queries, queries.context(statement)):
                 _check_record(element, "V", "vertex", view.catalog)
 
                 def attempt(rid: RID = element.rid) -> tuple[list[Operation], int]:
@@ -256,14 +244,13 @@ class Changes:
                         change.delete_vertex(found[0])
                     return change.operations(), 1
 
-                progress.add(partial(write_with_retries, self._database, attempt))
+                progress.applied += write_with_retries(self._database, attempt)
         return progress.applied
 
     def _delete_edges(self, statement: Delete, wanted: Callable[[RecordRow], bool] = lambda _: True) -> int:
-        progress = StatementProgress()
-        with self._database.view() as view:
+        with StatementProgress() as progress, self._database.view() as view:
             queries = Queries(view)
-            found = _matching(statement, queries, queries.context(statement), progress)
+            found = _matching(statement, queries, queries.context(statement))
             for batch in transaction_batches(element for element in found if wanted(element)):
                 for element in batch:
                     _check_record(element, "E", "edge", view.catalog)
@@ -275,7 +262,7 @@ class Changes:
                         change.delete_edges(edges)
                     return change.operations(), len(edges)
 
-                progress.add(partial(write_with_retries, self._database, attempt))
+                progress.applied += write_with_retries(self._database, attempt)
         return progress.applied
 
     def _each(
@@ -288,11 +275,10 @@ class Changes:
 
         If a batch has changed since the scan, read it again and check the condition again.
         """
-        progress = StatementProgress()
-        with self._database.view() as view:
+        with StatementProgress() as progress, self._database.view() as view:
             queries = Queries(view)
             context = queries.context(statement)
-            for batch in transaction_batches(_matching(found, queries, context, progress)):
+            for batch in transaction_batches(_matching(found, queries, context)):
                 as_scanned = iter([batch])
 
                 def attempt(
@@ -304,7 +290,7 @@ class Changes:
                         made_of = self._again(statement, batch, operations)
                     return made_of, len(made_of)
 
-                progress.add(partial(write_with_retries, self._database, attempt))
+                progress.applied += write_with_retries(self._database, attempt)
         return progress.applied
 
     def _again(
@@ -323,14 +309,12 @@ class Changes:
             return queries.links.now(lambda: operations(elements, context))
 
 
-def _matching(
-    statement: Delete, queries: Queries, context: Context, progress: StatementProgress
-) -> Iterator[RecordRow]:
+def _matching(statement: Delete, queries: Queries, context: Context) -> Iterator[RecordRow]:
     """Yield the records that match, up to the limit."""
     batches = queries.batches(plan_target(statement.target, statement.where, context.catalog), context)
     left = statement.limit
     while left is None or left > 0:
-        batch = progress.step(lambda: next(batches, None))
+        batch = next(batches, None)
         if batch is None:
             return
         for row in batch[:left]:

@@ -118,7 +118,8 @@ async def _change(request: WebRequest, text: str, stored: RecordRow, document: D
     def change(thread: StatementThread) -> int:
         return command(session.client, thread, session.database, f"{text} WHERE @version = :version", named=named).count
 
-    return await request.run(change) > 0
+    request.changed = await request.run(change) > 0
+    return request.changed
 
 
 def _rid(request: WebRequest) -> RID:
@@ -250,4 +251,5 @@ def _apply(request: WebRequest, thread: StatementThread, steps: Sequence[RecordS
             else:
                 operations.append(delete(found.rid, expected_version=found.version))
     written = database.write([*operations, *graph.operations()])
+    request.changed = True
     return [] if last is None else [RecordRow(*written[len(operations) - 1], last)]

@@ -116,6 +116,8 @@ class WebRequest:
         self.arguments = arguments
         # Set by a statement that changes nothing, so that it can be cancelled without harm.
         self.only_reads = False
+        # Whether the request has changed something. Its errors must then not say that nothing was changed.
+        self.changed = False
         self.session = session
         self._request = request
         self._budget = budget

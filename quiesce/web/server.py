@@ -28,7 +28,16 @@ from starlette.types import Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quiesce.client import AsyncClient
-from quiesce.errors import DeadlineExceeded, FileUnusable, LogInFailed, NotAuthenticated, QuiesceError, UnknownDatabase
+from quiesce.errors import (
+    DeadlineExceeded,
+    FailedAfterChange,
+    FileUnusable,
+    LogInFailed,
+    NotAuthenticated,
+    QuiesceError,
+    UnknownDatabase,
+    denies_change,
+)
 from quiesce.limits import (
     HTTP_CONNECTIONS,
     HTTP_HEADER_BYTES,
@@ -274,10 +283,11 @@ class WebServer:
     async def _handle(self, request: WebRequest, handler: Handler) -> Response:
         try:
             return await handler(request)
-        except NotAuthenticated as error:
-            self.sessions.forget(request.session.client)
-            return error_response(error)
         except (QuiesceError, HttpRefusal) as error:
+            if isinstance(error, NotAuthenticated):
+                self.sessions.forget(request.session.client)
+            if request.changed and isinstance(error, QuiesceError) and denies_change(error):
+                return error_response(FailedAfterChange(change="The database was changed", cause=error.message()))
             return error_response(error)
 
     async def _answer_page(self, request: Request, arguments: list[str], ending: contextlib.ExitStack) -> Response:

@@ -226,6 +226,7 @@ class StatementRun:
         if self._reads_only:
             raise InvalidRequest(detail=f"Cannot execute query on non idempotent statement: {sent.text[:200]}")
         result = command(self._session.client, self._thread, self._session.database, statement)
+        self._request.changed |= bool(result.count) or result.database is not None
         return iter(_outcome(statement, result))
 
     def _select(self, select: Select) -> Iterator[Row]:

@@ -1152,6 +1152,13 @@ self._seen = newest_list(repository.objects).number + 1
         changes={"self._end(error)": "pass"},
     ),
     Mutant(
+        "a-refused-settling-request-is-the-outcome",
+        breaks="a write is applied, and the client says that nothing was changed, because its token has expired since",
+        kill="pytest tests/unit/quiesce/client/test_not_applied.py -k combined",
+        where="quiesce.client.writes:Writes._settle",
+        changes={"_is_stored_outcome(error)": "not error.retryable"},
+    ),
+    Mutant(
         "a-server-forgets-its-context",
         breaks="no user can log in to `quiesce web` after its context was removed",
         kill="pytest tests/unit/quiesce/cli/test_contexts.py -k from_its_start",

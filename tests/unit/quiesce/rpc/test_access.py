@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import Message
 
 from quiesce.certificates import create_authority, issue
-from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, QuiesceError
+from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
 from quiesce.rpc import signed_tokens
 from quiesce.rpc.access import ALL, CALLER, ROLES, Caller, Guard, MethodAccess, needed_right
 from quiesce.system import SYSTEM
@@ -38,6 +39,7 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
 from quiesce.v1.database_pb2 import DropDatabaseRequest, PublishDatabaseRequest
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest, WriteRequest
 from scripts.generate_rights import methods
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("method", methods())
@@ -173,3 +175,27 @@ async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
     assert "hunter22" not in str(failed)
     # The client asks the leader next, and that call is recorded.
     assert await recorded("Users/LogIn", request, None, NoLeader()) is None
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [("Records/Scan", NotAuthenticated), ("Records/Combine", OutcomeUnknown), ("Transfers/Import", OutcomeUnknown)],
+)
+async def test_a_stream_whose_token_ends_denies_no_change(method: str, expected: type[QuiesceError]) -> None:
+    guard = Guard(lambda: b"")
+    access = MethodAccess(guard, f"/quiesce.v1.{method}")
+    CALLER.set(Caller("ada", ROLES[ROLE_ADMIN]))
+
+    class WithoutToken(FromAddress):
+        def invocation_metadata(self) -> tuple[()]:
+            return ()
+
+    async def serve() -> None:
+        with access.stream(WithoutToken()):
+            await asyncio.Event().wait()
+
+    serving = asyncio.create_task(serve())
+    await until(lambda: guard.streams)
+    await next(iter(guard.streams)).check_again()
+    with pytest.raises(expected):
+        await serving

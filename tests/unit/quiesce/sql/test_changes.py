@@ -290,6 +290,14 @@ def test_batches_and_what_is_left_behind(memory: Memory, monkeypatch: pytest.Mon
         memory.run("update Person set age = 0")
 
 
+def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(memory: Memory) -> None:
+    vertex = person(memory, "Ada")
+    memory.run("create class Note")
+    [note] = memory.run("insert into Note set text = 'no vertex'").records
+    with pytest.raises(PartlyApplied):
+        memory.run(f"delete vertex [{vertex}, {note.rid}]")
+
+
 def test_too_many_edges_at_once(memory: Memory) -> None:
     memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 30)}")
     with pytest.raises(BatchTooLarge):

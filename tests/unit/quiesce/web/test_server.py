@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import zipfile
 from pathlib import Path
 
@@ -269,3 +270,10 @@ def test_another_file_is_not_studio(tmp_path: Path) -> None:
         files.writestr("README", "x")
     with pytest.raises(FileUnusable, match="not OrientDB Studio"):
         Studio(other)
+
+
+async def test_a_batch_that_fails_after_a_change_says_so(server: WebServer, cluster: FakeCluster) -> None:
+    steps = [{"type": "cmd", "command": "INSERT INTO P SET n = 1"}, {"type": "cmd", "command": "INSERT INTO"}]
+    answer = await ask(server, "POST", "/batch/d", LOGGED_IN, json.dumps({"operations": steps}).encode())
+    assert (answer.status, len(cluster.applied)) == (500, 1)
+    assert "The database was changed" in answer.error
