@@ -25,6 +25,7 @@ from quiesce.errors import (
     Scope,
     Unavailable,
 )
+from quiesce.facts import lease_end_ms
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -166,7 +167,7 @@ def held(status: NodeStatus) -> CurrentLease | None:
     if not status.HasField("lease") or lease.expires_ms <= status.log_time_ms:
         return None
     return CurrentLease(
-        lease.node_id, lease.owner, lease.reason, lease.expires_ms, lease.epoch, lease.fence, lease.keep_serving
+        lease.node_id, lease.owner, lease.reason, lease_end_ms(status), lease.epoch, lease.fence, lease.keep_serving
     )
 
 

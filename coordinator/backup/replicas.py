@@ -81,7 +81,7 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, slots=True)
 class CurrentLease:
-    """The lease that the cluster has granted. `expires_ms` is log time."""
+    """The lease that the cluster has granted. `expires_ms` is calendar time, for messages."""
 
     node_id: int
     owner: str

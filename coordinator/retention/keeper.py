@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
@@ -20,7 +20,7 @@ from coordinator.repositories import RepositoryThreads
 from coordinator.retention.planning import Decision, Kept, plan
 from coordinator.schedule.policies import BackupPolicy, Rules, RunKind
 from coordinator.schedule.scheduler import PolicyStore, keep_looking
-from quiesce.errors import QuiesceError, RepositoryMissing
+from quiesce.errors import QuiesceError, RepositoryMissing, after_change
 from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.repository import Repository
 from quiesce.repository.garbage import Collected, collect
@@ -109,8 +109,18 @@ def _decide(
     return plan([*snapshots, coming] if coming else snapshots, owner.rules, {**sites.pins, **pins}, now_ms)
 
 
-def carry_out(repository: Repository, owner: SnapshotOwner, sites: OtherSites, snapshot_id: str, now_ms: int) -> bool:
+def carry_out(
+    repository: Repository,
+    owner: SnapshotOwner,
+    sites: OtherSites,
+    snapshot_id: str,
+    kept_ids: Collection[str],
+    now_ms: int,
+) -> bool:
     """Remove a snapshot if the rules still allow it. Return False if it does not exist any longer.
+
+    Only the snapshots that the plan keeps, `kept_ids`, may replace it. So a long plan does not read all manifests again
+    for each removal.
 
     Raises:
         StillPromised: the rules keep the snapshot now.
@@ -127,7 +137,7 @@ def carry_out(repository: Repository, owner: SnapshotOwner, sites: OtherSites, s
                 raise StillPromised(", ".join(decision.reasons))
         enough(standing)
 
-    return remove_snapshot(repository, snapshot_id, check, now_ms=now_ms)
+    return remove_snapshot(repository, snapshot_id, check, now_ms=now_ms, among=kept_ids)
 
 
 LOOK_S = 60.0
@@ -294,12 +304,13 @@ class Keeper:
         if len(applied.removed) > _MAX_NOTED:
             lines.append(f"and {len(applied.removed) - _MAX_NOTED} more snapshots were deleted")
         lines += [f"snapshot {one} was not deleted: {why}" for one, why in applied.refused.items()][:_MAX_NOTED]
-        await self._note(name, lines)
-        if failed is None:
-            # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
-            await self._policies.change(
-                name, lambda now: replace(now, retained_ms=started_ms) if now.copies == policy.copies else now
-            )
+        with after_change("Snapshots were deleted", happened=bool(applied.removed)):
+            await self._note(name, lines)
+            if failed is None:
+                # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
+                await self._policies.change(
+                    name, lambda now: replace(now, retained_ms=started_ms) if now.copies == policy.copies else now
+                )
         for location in changed:
             with contextlib.suppress(QuiesceError):
                 await self.collect(location)
@@ -310,17 +321,22 @@ class Keeper:
     async def _apply_at(self, location: str, policy: BackupPolicy, now_ms: int, applied: Applied) -> None:
         decisions = await self._plan_at(location, policy, now_ms)
         applied.decisions.extend(decisions)
+        kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
         for decision in reversed(decisions):
             what = "keep" if decision.keep else "remove"
             log.info(what, policy=policy.spec.name, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
             if not decision.keep:
-                await self._step(location, policy, decision.snapshot_id, now_ms, applied)
+                await self._step(location, policy, decision.snapshot_id, kept_ids, now_ms, applied)
 
-    async def _step(self, location: str, policy: BackupPolicy, snapshot_id: str, now_ms: int, applied: Applied) -> None:
+    async def _step(
+        self, location: str, policy: BackupPolicy, snapshot_id: str, kept_ids: list[str], now_ms: int, applied: Applied
+    ) -> None:
         try:
             owner, sites = await self._owner(policy), await self._other_sites(location, policy, now_ms)
-            if await self.threads.use(location, lambda there: carry_out(there, owner, sites, snapshot_id, now_ms)):
+            if await self.threads.use(
+                location, lambda there: carry_out(there, owner, sites, snapshot_id, kept_ids, now_ms)
+            ):
                 applied.removed.append(snapshot_id)
         except StillPromised as why:
             applied.refused[snapshot_id] = str(why)

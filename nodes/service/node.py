@@ -295,6 +295,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                     max_lag=self.max_lag_entries,
                     lease=lease,
                     log_time_ms=log_time_ms,
+                    calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
                     keep_serving=keep_serving,
                     diverged=self.serving_control.diverged,
                 )

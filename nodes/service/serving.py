@@ -276,10 +276,13 @@ def check_drain(
     max_lag: int,
     lease: node_pb2.ReplicaLease | None,
     log_time_ms: int,
+    calendar_ms: int = 0,
     keep_serving: bool = False,
     diverged: Collection[int] = (),
 ) -> None:
     """Check that a node can get the lease. Unless it keeps serving, also check that the cluster can spare it.
+
+    `calendar_ms` is the time on the clocks of people, for the error; 0: the same as log time.
 
     Raises:
         UnknownNode: the node is not a voter.
@@ -289,7 +292,8 @@ def check_drain(
     if node_id not in voters:
         raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
     if lease is not None and log_time_ms < lease.expires_ms:
-        raise lease_in_use(lease.node_id, lease.owner, lease.reason, lease.expires_ms)
+        ends_ms = (calendar_ms or log_time_ms) + lease.expires_ms - log_time_ms
+        raise lease_in_use(lease.node_id, lease.owner, lease.reason, ends_ms)
     if keep_serving:
         return
     if len(voters) == 1:

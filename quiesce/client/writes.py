@@ -209,7 +209,7 @@ class Writes:
             if settling.done():
                 settling.result()
                 refusal = self._unsettled.__cause__ if isinstance(self._unsettled, FailedAfterChange) else None
-                if self._left and isinstance(refusal, QuiesceError):
+                if isinstance(refusal, QuiesceError):
                     # Further attempts would be refused too.
                     if isinstance(refusal, NotAuthenticated | WrongCluster):
                         raise type(refusal)(**refusal.fields)

@@ -100,8 +100,8 @@ def check_repository(
     read_bytes, total = 0, sum(complete.values())
     positions = Notes(repository.objects, ReadPacks, storage.CHECKS)
     known = notes.damaged(repository.objects)
-    again = [pack for pack in complete if storage.pack(pack) in known]
-    following = [pack for pack in _next_packs(complete, positions, share * total) if pack not in again]
+    again = dict.fromkeys(pack for pack in complete if storage.pack(pack) in known)
+    following = dict.fromkeys(pack for pack in _next_packs(complete, positions, share * total) if pack not in again)
     broken = set()
     for pack in (*again, *following):
         name = storage.pack(pack)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
 from quiesce.errors import (
@@ -40,12 +40,17 @@ class Standing:
 
 
 def remove_snapshot(
-    repository: Repository, snapshot_id: str, check: Callable[[Standing], None], *, now_ms: int
+    repository: Repository,
+    snapshot_id: str,
+    check: Callable[[Standing], None],
+    *,
+    now_ms: int,
+    among: Collection[str] | None = None,
 ) -> bool:
     """Remove a snapshot. Return False if it did not exist. The call can be repeated after a crash.
 
     The removal is written before `check` looks at the repository. So a process that later changes what `check` has seen
-    also sees the removal.
+    also sees the removal. `among` are the ids of the other snapshots that `check` gets (default: all).
 
     Raises:
         SnapshotPinned: the snapshot is pinned, or is being read.
@@ -57,7 +62,7 @@ def remove_snapshot(
     note = notes.Removal(snapshot_id, notes.who(), now_ms)
     removal = removals.add(snapshot_id, note)
     try:
-        found = _look(repository, snapshot_id, check, removal, now_ms)
+        found = _look(repository, snapshot_id, check, removal, now_ms, among)
         notes.deletions(repository.objects).add(snapshot_id, note)
         repository.objects.delete(storage.manifest(snapshot_id))
         for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
@@ -72,7 +77,12 @@ def remove_snapshot(
 
 
 def _look(
-    repository: Repository, snapshot_id: str, check: Callable[[Standing], None], removal: str, now_ms: int
+    repository: Repository,
+    snapshot_id: str,
+    check: Callable[[Standing], None],
+    removal: str,
+    now_ms: int,
+    among: Collection[str] | None,
 ) -> bool:
     """Return whether the snapshot exists. Raise an error if it must stay."""
     pins = pin_reasons(repository, now_ms)
@@ -80,16 +90,24 @@ def _look(
         raise SnapshotPinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
     if not exists(repository, snapshot_id):
         return False
-    check(_standing(repository, snapshot_id, pins))
+    check(_standing(repository, snapshot_id, pins, among))
     if not notes.removals(repository.objects).exists(removal):
         # Another process considered this removal abandoned. The snapshot may have been pinned since.
         raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by="another process")
     return True
 
 
-def _standing(repository: Repository, snapshot_id: str, pins: dict[str, str]) -> Standing:
+def _standing(
+    repository: Repository, snapshot_id: str, pins: dict[str, str], among: Collection[str] | None
+) -> Standing:
     going = {about for _, about in notes.removals(repository.objects).names()}
-    manifests = repository.list_snapshots(lambda _: None)
+    if among is None:
+        manifests = repository.list_snapshots(lambda _: None)
+    else:
+        manifests = []
+        for other_id in {snapshot_id, *among}:
+            with contextlib.suppress(DamagedObject, UnknownSnapshot):
+                manifests.append(repository.read_manifest(other_id))
     removed = next((one for one in manifests if one.snapshot_id == snapshot_id), None)
     return Standing(removed, [one for one in manifests if one.snapshot_id not in going], pins)
 

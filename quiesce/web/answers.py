@@ -11,7 +11,7 @@ from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 
 from quiesce.errors import QuiesceError
-from quiesce.facts import certificate_expires_soon, cluster_level, why_held_back
+from quiesce.facts import certificate_expires_soon, cluster_level, lease_end_ms, why_held_back
 from quiesce.text import DAY_MS, amount, duration_text, exact_duration_text, nodes_text, size_text
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
@@ -268,7 +268,7 @@ def _why(status: NodeStatus) -> str:
 
 
 def _until(status: NodeStatus) -> tuple[str | int, ...]:
-    return (". It returns by ", status.lease.expires_ms, " at the latest.") if _returns_by_itself(status) else (".",)
+    return (". It returns by ", lease_end_ms(status), " at the latest.") if _returns_by_itself(status) else (".",)
 
 
 def _node_notes(node: int, status: NodeStatus, now_ms: int) -> Iterable[tuple[str | int, ...]]:

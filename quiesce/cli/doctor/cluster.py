@@ -26,6 +26,8 @@ _ANSWER_S = 5.0
 _CLOCKS_DIFFER_MS = 1_000
 # Daemons refuse each other's tokens if their clocks differ by more.
 _TOKENS_FAIL_MS = 300_000
+# Small corrections of the clocks leave log time a little ahead. That is not worth a warning.
+_LOG_TIME_AHEAD_MS = 60_000
 # Monthly restore drills are recent enough.
 _VERIFIED_MS = 35 * DAY_MS
 # A run that starts this much later than planned is late.
@@ -177,7 +179,10 @@ def check_internal_ports(view: ClusterView) -> Iterator[Problem]:
 
 
 def check_clocks(view: ClusterView) -> Iterator[Problem]:
-    """Find clocks that differ from the others. This machine takes part, because two clocks have no majority."""
+    """Find clocks that differ from the others. This machine takes part, because two clocks have no majority.
+
+    Also find log time that is ahead of the clocks. It may be behind, because only commands advance it.
+    """
     clocks = {f"node {node}": clock for node, clock in view.clocks.items()} | {"this machine": ClockOffset(0, 0)}
     middle = median(clock.ms for clock in clocks.values())
     for name, clock in clocks.items():
@@ -191,6 +196,13 @@ def check_clocks(view: ClusterView) -> Iterator[Problem]:
                 + (", and other daemons may refuse its calls" if refused else ""),
                 "Synchronize the clocks of all machines with NTP, for example with chrony.",
             )
+    log_time_ms = max((status.log_time_ms for status in view.answers.values()), default=0)
+    if (ahead_ms := log_time_ms - (view.now_ms + middle)) > _LOG_TIME_AHEAD_MS:
+        yield warning(
+            f"Log time is {duration_text(ahead_ms / 1000)} ahead of the clocks, so most clocks were wrong in the past",
+            "Look for snapshots with times in the future: quiesce snapshots. Retention keeps them, so delete them by "
+            "hand. New snapshots have the right time. Log time cannot go back, and the cluster works with it.",
+        )
 
 
 def check_versions(view: ClusterView) -> Iterator[Problem]:

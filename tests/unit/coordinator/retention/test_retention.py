@@ -26,7 +26,7 @@ from quiesce import errors
 from quiesce.client import Retention, Snapshots
 from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
-from quiesce.repository import open_repository
+from quiesce.repository import Repository, open_repository
 from quiesce.repository.removal import held
 from quiesce.rpc import open_server
 from quiesce.snapshot import ManifestPosition, decode_manifest
@@ -222,6 +222,19 @@ async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple
     assert (await client.apply("nightly")).removed == ["s0"]
 
 
+async def test_a_long_plan_reads_each_manifest_a_few_times(
+    running: tuple[Coordinator, Retention], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator, client = running
+    await coordinator.add(last=1)
+    for number in range(30):
+        coordinator.snapshot(f"s{number}", START + number * HOUR)
+    read_manifest, reads = Repository.read_manifest, []
+    monkeypatch.setattr(Repository, "read_manifest", lambda *given: reads.append(given) or read_manifest(*given))
+    assert len((await client.apply("nightly")).removed) == 29
+    assert len(reads) < 5 * 30
+
+
 async def test_deleting_by_hand(running: tuple[Coordinator, Retention]) -> None:
     coordinator, _ = running
     await coordinator.add(last=2)
@@ -299,7 +312,7 @@ async def test_what_has_become_promised_since_the_plan_stays(running: tuple[Coor
     await coordinator.snapshots.delete("new")
     owner = SnapshotOwner("fake", "nightly", Rules(last=1))
     with pytest.raises(StillPromised, match="last 1 of 1"):
-        carry_out(open_repository(coordinator.repository), owner, OtherSites(), "old", START)
+        carry_out(open_repository(coordinator.repository), owner, OtherSites(), "old", ["new"], START)
     assert coordinator.snapshot_ids() == ["old"]
 
 

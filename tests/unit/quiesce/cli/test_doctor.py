@@ -133,6 +133,12 @@ def test_every_check_has_a_case_in_which_it_fails() -> None:
     assert set(WRONG_HOSTS) == {check.name for check in HOST_CHECKS}
 
 
+def test_log_time_is_compared_with_the_clocks() -> None:
+    [problem] = cluster.check_clocks(view(status(3, log_time_ms=NOW_MS + 400 * DAY_MS)))
+    assert "Log time is 400 d ahead" in repr(problem)
+    assert not list(cluster.check_clocks(view(status(3, log_time_ms=NOW_MS - DAY_MS))))
+
+
 def test_a_slow_answer_says_nothing_about_a_clock() -> None:
     late = view(clocks={1: ClockOffset(0, 1), 2: ClockOffset(3_000, 2_500), 3: ClockOffset(0, 1)})
     assert list(cluster.check_clocks(late)) == []

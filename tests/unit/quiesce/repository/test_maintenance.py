@@ -157,3 +157,20 @@ def test_the_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Non
     assert run(["repository", "check", other]) == DamagedObject.exit_code
     assert "Needed by s1" in "".join(capsys.readouterr())
     assert run(["repository", "check", other, "--read-data", "500%"]) == 2
+
+
+def test_a_sweep_reads_no_more_for_each_object_if_there_are_many(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository, count = open_repository(tmp_path, create=True), 200
+    for number in range(count):
+        repository.objects.put_new(storage.pack(f"{number:064x}"), b"x")
+    get, sizes = repository.objects.get, []
+
+    def counted_get(name: str, *arguments: int) -> bytes:
+        sizes.append(len(data := get(name, *arguments)))
+        return data
+
+    monkeypatch.setattr(repository.objects, "get", counted_get)
+    assert len(collect(repository, 1, grace_ms=0).removed) == count
+    assert sum(sizes) < 1_000 * count

@@ -293,9 +293,9 @@ def test_batches_and_what_is_left_behind(memory: Memory, monkeypatch: pytest.Mon
 def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(memory: Memory) -> None:
     vertex = person(memory, "Ada")
     memory.run("create class Note")
-    [note] = memory.run("insert into Note set text = 'no vertex'").records
+    [note] = memory.run("insert into Note set text = 'no vertex'")
     with pytest.raises(PartlyApplied):
-        memory.run(f"delete vertex [{vertex}, {note.rid}]")
+        memory.run(f"delete vertex [{vertex}, {note['@rid']}]")
 
 
 def test_too_many_edges_at_once(memory: Memory) -> None:
