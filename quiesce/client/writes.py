@@ -252,9 +252,9 @@ class Writes:
         )
         try:
             answer = await self._calls.unary(lambda node: node.write, request, attempts, to=To.LEADER)
-        except (SessionExpired, OutcomeForgotten) as error:
+        except (SessionExpired, OutcomeForgotten) as forgotten:
             number.close()
-            raise OutcomeUnknown(detail=error.message()) from None
+            raise OutcomeUnknown(detail=forgotten.message()) from None
         except QuiesceError as raised:
             error = cast("QuiesceError", raised.__cause__) if isinstance(raised, FailedAfterChange) else raised
             if _is_stored_outcome(error):

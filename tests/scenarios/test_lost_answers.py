@@ -11,11 +11,14 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
-from quiesce.errors import OutcomeUnknown, SequenceReused, Unavailable
+from quiesce.errors import NotApplied, OutcomeUnknown, SequenceReused, Unavailable
 from quiesce.records import create
+from quiesce.text import clock_ms
 from quiesce.v1 import record_pb2
+from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from tests.scenarios.cluster import Cluster
+from tests.scenarios.daemon import until
 from tests.scenarios.raw import RawNode, typed
 
 SHOP = "shop"
@@ -76,3 +79,24 @@ def test_a_read_after_a_lost_answer_is_proof(cluster: Cluster) -> None:
             older.result()
             assert stored(client, -number) == 1
         assert unknown, "no answer was lost: the test shows nothing"
+
+
+@pytest.mark.long
+def test_a_write_whose_token_expires_is_not_denied(cluster: Cluster) -> None:
+    followers = [cluster.nodes[node] for node in cluster.followers()]
+    with cluster.client() as admin, ThreadPoolExecutor(1) as other:
+        admin.users.create("writer", roles=[ROLE_WRITER])
+        token = admin.users.create_token("writer", ttl_ms=8_000)
+        with Client(cluster.addresses, token=token.token, timeout_s=60) as client:
+            client.write(SHOP, [create({"n": 0}, class_name="Order")])
+            until(lambda: clock_ms() > token.info.expires_ms - 1_000, 30, "the token expires soon")
+            for follower in followers:
+                follower.pause()
+            try:
+                write = other.submit(client.write, SHOP, [create({"n": 1}, class_name="Order")])
+                until(lambda: clock_ms() > token.info.expires_ms + 2_000, 30, "the first attempt has ended")
+            finally:
+                for follower in followers:
+                    follower.resume()
+            error = write.exception()
+        assert not (isinstance(error, NotApplied) and stored(admin, 1)), error
