@@ -404,7 +404,9 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
     async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
         """Let the cluster back up after HistoryConflict. Return the snapshots of the other histories, which stay."""
         request = arguments.message(snapshot_pb2.ConfirmNewHistoryRequest, repository=repository, dry_run=dry_run)
-        return await self._call(lambda stub: stub.ConfirmNewHistory, request, "confirming the new history", once=True)
+        return await self._call(
+            lambda stub: stub.ConfirmNewHistory, request, "confirming the new history", repetition=Repetition.TWICE
+        )
 
     async def hand_over(
         self, cluster_id: str, *, repository: str = "", dry_run: bool = False
@@ -418,7 +420,9 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         request = arguments.message(
             snapshot_pb2.HandOverSnapshotsRequest, repository=repository, cluster_id=cluster_id, dry_run=dry_run
         )
-        return await self._call(lambda stub: stub.HandOver, request, "handing over the snapshots", once=True)
+        return await self._call(
+            lambda stub: stub.HandOver, request, "handing over the snapshots", repetition=Repetition.TWICE
+        )
 
     async def explain(self, snapshot_id: str, *, repository: str = "") -> SnapshotExplanation:
         """Return why a snapshot is kept or will be removed. Raises UnknownSnapshot."""
@@ -478,7 +482,9 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             encrypted=actual.encrypted,
             lock_days=actual.lock_days,
         )
-        return await self._call(lambda stub: stub.AcceptRepository, request, "accepting the repository")
+        return await self._call(
+            lambda stub: stub.AcceptRepository, request, "accepting the repository", repetition=Repetition.SAME
+        )
 
 
 class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):

@@ -123,7 +123,7 @@ async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path
     owner = SnapshotOwner("fake", "nightly", Rules(last=1), await histories.decisions())
     opened = open_repository(repository)
     assert {d.snapshot_id: d.keep for d in decide(opened, owner, OtherSites(), 0)} == {"new": True, "old": False}
-    assert carry_out(opened, owner, OtherSites(), "old", 0)
+    assert carry_out(opened, owner, OtherSites(), "old", ["new"], 0)
 
 
 async def test_handing_over_another_history_needs_the_right_purge(tmp_path: Path) -> None:
