@@ -17,12 +17,15 @@ LEVEL = 3
 FIRST_LEVEL = 1
 # From this level on, stores get rolling checksums, and the log records diverged replicas.
 CHECKSUMS_LEVEL = 3
+# From this level on, all members fold case with the same tables, and `ci` indexes are rebuilt.
+UNICODE_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _LEVELS = {
     "hold_level": 2,
     "append_audit_entries": 2,
     "compute_checksums": CHECKSUMS_LEVEL,
     "record_verification": CHECKSUMS_LEVEL,
+    "rebuild_index": UNICODE_LEVEL,
 }
 
 

@@ -52,6 +52,11 @@ class IndexPlan:
         """The number of fields that have a key for each item of a list or map."""
         return sum(by > IndexField.BY_VALUE for by in self.by)
 
+    @property
+    def ignores_case(self) -> bool:
+        """Whether a field has the collate `ci`."""
+        return any(field.case_insensitive for field in self.fields)
+
     def text(self, entry: bytes) -> str:
         """Return the key of an entry as readable text."""
         return key_text(self.fields, entry[len(self.prefix) :])

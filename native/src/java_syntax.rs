@@ -296,7 +296,7 @@ impl Parser {
             .strip_prefix("Is")
             .or(name.split('=').nth(1))
             .unwrap_or(&name);
-        if self.flags.ignore_case && cased.contains(&bare.to_lowercase().as_str()) {
+        if self.flags.ignore_case && cased.contains(&bare.to_ascii_lowercase().as_str()) {
             return Err(format!(
                 "versions of Java differ in what `{name}` means without case"
             ));

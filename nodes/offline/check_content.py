@@ -10,6 +10,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -17,6 +18,7 @@ from nodes.offline.check_files import Findings
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.keys import ENTRY_RID, after
+from nodes.store.later_letters import awaits_rebuild, has_later_letters
 from nodes.store.metadata import StoreState
 from nodes.store.schema import ClassPlan, DatabaseSchema
 from quiesce._native import record_hash
@@ -24,7 +26,7 @@ from quiesce.errors import QuiesceError
 from quiesce.indexing import IndexPlan, entries_of, plan_index
 from quiesce.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.peer_pb2 import Outcome
+from quiesce.v1.peer_pb2 import Outcome, RebuildProgress
 from quiesce.v1.record_pb2 import RecordKind
 
 _ID = struct.Struct(">II")
@@ -65,7 +67,7 @@ class ContentCheck:
         self._schemas = {schema.id: schema for schema in state.databases.values()}
         self._meta = _Meta()
         self._pages: dict[Place, set[int]] = {}
-        self._indexes = IndexCheck(engine, self._schemas, self._add, progress)
+        self._indexes = IndexCheck(engine, self._schemas, state.level.level, self._add, progress)
 
     def examine(self, family: str) -> None:
         """Check a column family. The families must come in the order of `_ORDER` in `node.py`.
@@ -110,6 +112,8 @@ class ContentCheck:
             return
         elif key.startswith(keys.AUDIT_PREFIX):
             AuditEntry.FromString(value)
+        elif key.startswith(keys.REBUILD_PREFIX):
+            RebuildProgress.FromString(value)
         elif kind == keys.SESSION_PREFIX:
             meta.sessions[keys.session_of(key)] = keys.SESSION_VALUE.unpack_from(value)[1]
             self.counts.sessions += 1
@@ -258,9 +262,10 @@ class IndexCheck:
     """Collects the expected entries while documents are read, then compares them with the index."""
 
     def __init__(
-        self, engine: Engine, schemas: dict[int, DatabaseSchema], add: Add, progress: Callable[[int], None]
+        self, engine: Engine, schemas: dict[int, DatabaseSchema], level: int, add: Add, progress: Callable[[int], None]
     ) -> None:
         self._engine = engine
+        self._level = level
         self._schemas = schemas
         self._add = add
         self._progress = progress
@@ -346,7 +351,7 @@ class IndexCheck:
         try:
             for other, entries, value in _entries(plan, cluster, position, body):
                 for key in entries if other.id == index.id else ():
-                    if self._engine.get(INDEXES, key) != value:
+                    if self._engine.get(INDEXES, key) != value and not self._awaits_correction(index, key):
                         text = f"record {keys.rid_text(cluster, position)} has the key, and its entry is missing"
                         self._add(_entry_text(index, key), text)
         except QuiesceError:
@@ -354,6 +359,8 @@ class IndexCheck:
             return
 
     def _entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
+        if self._awaits_correction(index, key):
+            return None
         tail = value if index.unique else key[-ENTRY_RID.size :]
         if len(tail) != ENTRY_RID.size or (value and not index.unique):
             return "it names no record"
@@ -370,6 +377,10 @@ class IndexCheck:
         except QuiesceError as error:
             return f"it names {rid}: {error}"
         return f"it names {rid}, which does not have that key"
+
+    def _awaits_correction(self, index: IndexPlan, key: bytes) -> bool:
+        """Return whether a wrong entry under this key is no damage, because the rebuild of the index corrects it."""
+        return has_later_letters(index, key) and awaits_rebuild(index, self._level, partial(self._engine.get, META))
 
     def _plan(self, database: int, cluster: int) -> ClassPlan | None:
         """Return the index plan for the documents of a record cluster, or None if they are in no index."""

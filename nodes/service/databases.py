@@ -30,6 +30,8 @@ from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
 _LOOK_S = 0.1
 _PAUSE_S = 1.0
 _PATIENCE_S = 10.0
+# A rebuild that has met a duplicate key tries again after this time.
+_RETRY_S = 10.0
 _STEP_BYTES = 4 * MEBIBYTE
 # A step of the checksums takes about 10 ms.
 _CHECKSUM_STEP_RECORDS = 5_000
@@ -152,8 +154,9 @@ async def build_indexes(consensus: Consensus, state: ReplicatedState, proposals:
 
     Source: docs/decisions/0059-indexes-are-built-in-steps.md.
     """
+    retry_at: dict[tuple[int, ...], float] = {}
     while True:
-        step = _next_step(state) if consensus.leads else None
+        step = (_next_step(state) or _next_rebuild_step(state, retry_at)) if consensus.leads else None
         if step is None:
             await asyncio.sleep(_LOOK_S)
             continue
@@ -166,6 +169,25 @@ async def build_indexes(consensus: Consensus, state: ReplicatedState, proposals:
         else:
             # Other commands get at least half of the time.
             await asyncio.sleep(time.monotonic() - began)
+
+
+def _next_rebuild_step(state: ReplicatedState, retry_at: dict[tuple[int, ...], float]) -> dict[str, Any] | None:
+    """Return the fields of the command that continues the rebuild of a `ci` index, or None. See docs/decisions/0088.
+
+    `retry_at` has the time of the next attempt for each rebuild with a duplicate key. This function updates it.
+    """
+    with state.store.view() as view:
+        rebuilds = view.rebuilds()
+    for ids, status in rebuilds.items():
+        if status.failure:
+            if ids not in retry_at:
+                _log.warning("a unique index has a duplicate key; run `quiesce doctor`", index=status.fields["index"])
+            elif time.monotonic() < retry_at[ids]:
+                continue
+            retry_at[ids] = time.monotonic() + _RETRY_S
+        step = BuildIndex(database_id=ids[0], index_id=ids[1], records=INDEXED_AT_ONCE, bytes=_STEP_BYTES)
+        return {"rebuild_index": step}
+    return None
 
 
 def _next_step(state: ReplicatedState) -> dict[str, Any] | None:

@@ -17,7 +17,7 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, checksums, databases, divergence, leases, membership
+from nodes.state import audit, checksums, databases, divergence, leases, membership, rebuilds
 from nodes.state.sessions import canonical
 from nodes.state.working import Draft, WorkingState
 from nodes.state.writes import write
@@ -66,7 +66,9 @@ _FAULTS = (
 )
 # Commands that read and change the store directly. All earlier changes must be in the store before them, and none of
 # their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
-_ON_THE_STORE = frozenset({"alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database"})
+_ON_THE_STORE = frozenset(
+    {"alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "rebuild_index"}
+)
 _log = structlog.get_logger(__name__)
 # From this level on, new indexes are built in steps: see docs/decisions/0059.
 BUILDS_LEVEL = 1
@@ -184,6 +186,9 @@ def _other(working: WorkingState, command: Command, kind: str | None, place: Com
     if kind == "record_verification":
         working.set_diverged(divergence.apply_verification(working.state, command.record_verification, index))
         return Outcome(done=Done())
+    if kind == "rebuild_index":
+        rebuilds.rebuild_step(working, command.rebuild_index)
+        return Outcome(done=Done())
     if kind == "publish_database":
         return Outcome(database=databases.publish(working, command.publish_database, index, place.number))
     if kind in ("drain", "renew_drain", "undrain", "checkpoint"):
@@ -206,6 +211,8 @@ def _change_level(working: WorkingState, command: Command) -> None:
     present = working.state.level
     if command.HasField("raise_level"):
         working.set_level(levels.raised(present, command.raise_level))
+        if present.level < levels.UNICODE_LEVEL <= working.state.level.level:
+            rebuilds.begin_rebuilds(working)
     else:
         working.set_level(ClusterLevel(level=present.level, version=present.version, held=command.hold_level.held))
 

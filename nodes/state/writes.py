@@ -10,11 +10,13 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from nodes.state.rebuilds import corrected_entries
 from nodes.state.working import Changes, Draft
 from nodes.store import keys
 from nodes.store.engine import INDEXES
 from nodes.store.index_entries import duplicate, key_of
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, rid_text, split_record
+from nodes.store.later_letters import has_later_letters
 from nodes.store.schema import ClassPlan, DatabaseSchema
 from quiesce._native import created_records, doubtful_bodies, stored_records
 from quiesce.constraints import check, check_unchanged
@@ -84,6 +86,9 @@ def write(
         for operation in request.operations:
             writer.apply(operation)
         if schema.message.indexes:
+            if schema.ci_indexes:
+                for plan, doubtful in writer.indexes.keys_with_later_letters():
+                    draft.indexes.update(corrected_entries(draft.pending, schema, plan, doubtful, level))
             writer.indexes.settle(draft)
     draft.commit()
 
@@ -96,6 +101,7 @@ class _Writer:
         self.response = response
         self.response.index = index
         self.indexes = IndexChanges()
+        self.level = level
         self.check_body = strict_class_of if level >= RESERVED_KEYS_LEVEL else class_of
 
     def create_all(self, request: WriteRequest, encoded: bytes) -> bool:
@@ -269,6 +275,8 @@ class _Writer:
             raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
         key = key_of(plan, expect.free_key.key)
         holder = pending.get(INDEXES, key)
+        if has_later_letters(plan, key):
+            holder = corrected_entries(pending, self.schema, plan, [key], self.level).get(key, holder)
         if holder is not None:
             rid = rid_text(*ENTRY_RID.unpack(holder))
             raise DuplicateKey(key=plan.text(key), index=plan.name, rid=rid, other="another record")
@@ -436,6 +444,17 @@ class IndexChanges:
             keys += new
             rids += [rid] * len(new)
         self._added.append((index, keys, rids))
+
+    def keys_with_later_letters(self) -> Iterable[tuple[IndexPlan, list[bytes]]]:
+        """Return the old and new keys whose entries may need a correction first, by index."""
+        changed = [(index, old + new) for index, old, new in self._touched.values()]
+        changed += [(index, new) for index, new, _ in self._added]
+        doubtful: dict[int, tuple[IndexPlan, list[bytes]]] = {}
+        for index, index_keys in changed:
+            for key in index_keys:
+                if has_later_letters(index, key):
+                    doubtful.setdefault(index.id, (index, []))[1].append(key)
+        return doubtful.values()
 
     def settle(self, draft: Draft) -> None:
         """Write the changes to the draft.

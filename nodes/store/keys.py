@@ -63,6 +63,8 @@ OUTCOME_PREFIX = b"o"
 # The name of a user follows.
 ACCOUNT_PREFIX = b"u/"
 AUDIT_PREFIX = b"a/"
+# The prefix of an index follows.
+REBUILD_PREFIX = b"i/"
 
 
 # Every write creates such keys, so these are native calls.

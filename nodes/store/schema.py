@@ -80,6 +80,12 @@ class DatabaseSchema:
         return [index for index in self.message.indexes if is_updated(index) and not index.maintained]
 
     @cached_property
+    def ci_indexes(self) -> list[IndexPlan]:
+        """The indexes that writes update, and that have a field with the collate `ci`."""
+        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated(index))
+        return [plan for plan in plans if plan.ignores_case]
+
+    @cached_property
     def list_fields(self) -> int:
         """The most fields of one index that have a key for each item of a list or map."""
         return max(

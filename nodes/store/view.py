@@ -6,6 +6,7 @@ A scan packs records directly into the wire format of ScanResponse, without a Py
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -13,6 +14,7 @@ from rocksdict import RdictIter, Snapshot
 
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, RECORDS, point, scan, translated
+from nodes.store.later_letters import IndexRepair, awaits_rebuild, has_later_letters, possible_keys
 from nodes.store.metadata import StoreState
 from nodes.store.schema import DatabaseSchema
 from quiesce._native import pack_records
@@ -24,12 +26,13 @@ from quiesce.errors import (
     UnknownDatabase,
     UnknownRecordCluster,
 )
-from quiesce.indexing import plan_index
+from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import ANSWER_BYTES
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.database_pb2 import Database, IndexBuild
 from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, Record, RecordId, ScanResponse
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
@@ -233,7 +236,7 @@ class StoreView:
         for text in keys_json:
             match = LookupMatch()
             left -= _MATCH_BYTES
-            for count, rid in enumerate(self._ids(plan.unique, index_entries.key_of(plan, text))):
+            for count, rid in enumerate(self._ids(schema, plan, index_entries.key_of(plan, text))):
                 if count == limit or (left <= 0 and not empty):
                     match.truncated = True
                     break
@@ -249,7 +252,28 @@ class StoreView:
             matches.append(match)
         return matches
 
-    def _ids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
+    def _ids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
+        if has_later_letters(index, key) and awaits_rebuild(index, self._state.level.level, self._read_meta):
+            return self._confirmed_ids(schema, index, key)
+        return self._stored_ids(index.unique, key)
+
+    def _confirmed_ids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
+        """Yield the records that have a key, whichever Python wrote their entries."""
+        read_record, read_entry = (
+            partial(point, self._family(family), where=self._directory) for family in (RECORDS, INDEXES)
+        )
+        repair = IndexRepair(schema, index, read_record, read_entry)
+        seen = set()
+        for possible in possible_keys(index, key):
+            for rid in self._stored_ids(index.unique, possible):
+                packed = keys.ENTRY_RID.pack(*rid)
+                if rid not in seen and repair.has_key(packed, key if index.unique else key + packed):
+                    seen.add(rid)
+                    yield rid
+                    if index.takes_over:
+                        return
+
+    def _stored_ids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
         if unique:
             value = point(self._family(INDEXES), key, self._directory)
             if value is not None:
@@ -257,6 +281,14 @@ class StoreView:
             return
         for entry, _ in self._scan(INDEXES, key, keys.after(key)):
             yield keys.ENTRY_RID.unpack(entry[-keys.ENTRY_RID.size :])
+
+    def rebuilds(self) -> dict[tuple[int, ...], IndexBuild]:
+        """Return the unfinished rebuilds of `ci` indexes, by database id and index id."""
+        prefix = keys.REBUILD_PREFIX
+        return {
+            keys.INDEX.unpack(key.removeprefix(prefix)): RebuildProgress.FromString(value).status
+            for key, value in self._scan(META, prefix, keys.after(prefix))
+        }
 
     def scan_index(self, database: str, index_name: str, batch: int = 1000) -> Iterator[list[IndexEntry]]:
         """Yield the entries of an index in key order, in lists of at most `batch`.
@@ -303,12 +335,19 @@ class StoreView:
             if place is not None:
                 records = keys.unpacked(keys.BUILD_VALUE, place)[2]
                 next(one for one in message.indexes if one.id == index.id).build.records = records
+        rebuilds = self.rebuilds() if schema.ci_indexes else {}
+        for plan in schema.ci_indexes:
+            if (schema.id, plan.id) in rebuilds:
+                message.rebuilds[plan.name].CopyFrom(rebuilds[schema.id, plan.id])
         for key, value in self._scan(META, begin, end):
             # The counters of a dropped record cluster stay, so that its positions are never used again.
             cluster = by_id.get(keys.counters_of(key)[1])
             if cluster is not None:
                 cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
         return message
+
+    def _read_meta(self, key: bytes) -> bytes | None:
+        return dict(self._scan(META, key, key + b"\x00")).get(key)
 
     def _family(self, name: str) -> Snapshot:
         if self._snapshots is None:

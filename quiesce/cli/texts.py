@@ -11,18 +11,27 @@ from quiesce.cli.output import Output, StagedProgress
 from quiesce.facts import fields, impact_facts, state_name
 from quiesce.text import amount, clock_text, duration_text, one_line, protection_text, size_text, time_text
 from quiesce.v1.backup_pb2 import Job, JobEvent, JobProgress
-from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.database_pb2 import Database, IndexBuild, IndexDefinition
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 
 
-def index_note(index: IndexDefinition) -> str:
-    """Return why an index cannot be used, for a list of indexes, or an empty string."""
+def index_note(database: Database, index: IndexDefinition) -> str:
+    """Return why an index cannot be used or is being rebuilt, for a list of indexes, or an empty string."""
     if index.build.failure:
         return f" (not built: {index.build.failure} {index.build.fields.get('key', '')}".rstrip() + ")"
     if index.HasField("build"):
         return f" (being built: {amount(index.build.records, 'records')})"
+    if (rebuild := database.rebuilds.get(index.name)) is not None:
+        if rebuild.failure:
+            return f" (in use, but {duplicate_text(rebuild)})"
+        return f" (in use, being rebuilt: {amount(rebuild.records, 'records')})"
     return "" if index.maintained else " (definition only)"
+
+
+def duplicate_text(rebuild: IndexBuild) -> str:
+    """Return the duplicate key at which the rebuild of an index waits."""
+    return "records {rid} and {other} have the same key {key}".format_map(rebuild.fields)
 
 
 def user_name() -> str:

@@ -445,6 +445,7 @@ class Command(_message.Message):
     APPEND_AUDIT_ENTRIES_FIELD_NUMBER: _builtins.int
     COMPUTE_CHECKSUMS_FIELD_NUMBER: _builtins.int
     RECORD_VERIFICATION_FIELD_NUMBER: _builtins.int
+    REBUILD_INDEX_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -513,6 +514,10 @@ class Command(_message.Message):
 
     @_builtins.property
     def record_verification(self) -> _verify_pb2.RecordVerificationRequest: ...
+    @_builtins.property
+    def rebuild_index(self) -> Global___BuildIndex:
+        """Level 3. The next step of the rebuild of a `ci` index."""
+
     def __init__(
         self,
         *,
@@ -540,12 +545,13 @@ class Command(_message.Message):
         append_audit_entries: _audit_pb2.AppendAuditEntriesRequest | None = ...,
         compute_checksums: Global___ComputeChecksums | None = ...,
         record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
+        rebuild_index: Global___BuildIndex | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "raise_level", b"raise_level", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "raise_level", b"raise_level", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -759,6 +765,36 @@ class AdvanceClock(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AdvanceClock: _TypeAlias = AdvanceClock  # noqa: Y015
+
+@_typing.final
+class RebuildProgress(_message.Message):
+    """How far the rebuild of a `ci` index is. Both of its passes go backwards."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    RECORDS_END_FIELD_NUMBER: _builtins.int
+    ENTRIES_END_FIELD_NUMBER: _builtins.int
+    records_end: _builtins.bytes
+    """The first pass continues before this key of a record. Empty: it has ended."""
+    entries_end: _builtins.bytes
+    """The second pass continues before this key of an entry."""
+    @_builtins.property
+    def status(self) -> _database_pb2.IndexBuild: ...
+    def __init__(
+        self,
+        *,
+        status: _database_pb2.IndexBuild | None = ...,
+        records_end: _builtins.bytes = ...,
+        entries_end: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries_end", b"entries_end", "records_end", b"records_end", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RebuildProgress: _TypeAlias = RebuildProgress  # noqa: Y015
 
 @_typing.final
 class BuildIndex(_message.Message):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 _SIMULATION = "tests.simulation --first 1 --seeds 200 --failures 1"
+_REBUILDS = "pytest tests/unit/nodes/state/test_rebuilds.py"
 
 MUTANTS = (
     # The Raft log and its recovery.
@@ -478,6 +479,20 @@ self._working.sessions._sessions = sessions._sessions
         kill=_SIMULATION,
         where="nodes.state.commands:apply_command",
         changes={"kind in _ON_THE_STORE": 'kind in _ON_THE_STORE and kind != "build_index"'},
+    ),
+    Mutant(
+        "a-write-trusts-the-entries-of-another-python",
+        breaks="a unique index accepts a key again before it is rebuilt",
+        kill=_REBUILDS,
+        where="nodes.state.rebuilds:corrected_entries",
+        changes={"repair.correct(key)": "pass"},
+    ),
+    Mutant(
+        "a-rebuild-keeps-the-entries-of-deleted-records",
+        breaks="an index names a record that does not exist",
+        kill=_REBUILDS,
+        where="nodes.state.rebuilds:_Step.remove_wrong_entries",
+        changes={"repair.changes[key] = None": "pass"},
     ),
     Mutant(
         "a-build-overlooks-duplicate-keys",

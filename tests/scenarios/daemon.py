@@ -74,7 +74,8 @@ class Daemon:
         self.log.parent.mkdir(parents=True, exist_ok=True)
         environment = os.environ if self._environment is None else self._environment
         with self.log.open("ab") as log:
-            if self.launcher and not self._through and self.launcher.can_start(environment):
+            is_plain = not self._through and self._python == sys.executable
+            if self.launcher and is_plain and self.launcher.can_start(environment):
                 self._process = self.launcher.start(self.arguments, environment, log, log, directory=self._directory)
                 return
             self._process = subprocess.Popen(

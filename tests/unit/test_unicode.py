@@ -118,6 +118,15 @@ def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     assert not uses, "use quiesce.unicode.lower_case"
 
 
+def test_native_code_uses_no_table_of_the_compiler():
+    methods = re.compile(
+        r"\b(to_(lower|upper)case|is_(alphabetic|alphanumeric|control|lowercase|numeric|uppercase|whitespace)"
+        r"|split_whitespace|escape_debug)\b|\.trim(_start|_end)?\(|:#?\?\}"
+    )
+    sources = (ROOT / "native" / "src").rglob("*.rs")
+    assert not [line for path in sources for line in path.read_text().splitlines() if methods.search(line)]
+
+
 def test_tables_never_change():
     tables = [value.split() for name, value in sorted(vars(unicode_tables).items()) if name.isupper()]
     assert hashlib.sha256(str(tables).encode()).hexdigest()[:16] == "109329857e6eb259"

@@ -154,5 +154,5 @@ def _described(database: Database) -> str:
     lines += ["", "Indexes"]
     for index in database.indexes:
         fields = ", ".join(field.name for field in index.fields)
-        lines.append(f"  {index.name}: {index.type} on {index.class_name} ({fields}){index_note(index)}")
+        lines.append(f"  {index.name}: {index.type} on {index.class_name} ({fields}){index_note(database, index)}")
     return "\n".join(lines)

@@ -231,7 +231,7 @@ def indexes(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:
         [
             str(number),
             one.name,
-            f"{one.type}{index_note(one)}",
+            f"{one.type}{index_note(catalog.database, one)}",
             one.class_name,
             str(fact["collate"]),
             ",".join(map(_field_text, one.fields)),

@@ -10,11 +10,13 @@ from typing import TypeVar
 
 from quiesce import __version__
 from quiesce.cli.doctor import DoctorCheck, Problem, Severity, failure, warning
+from quiesce.cli.texts import duplicate_text
 from quiesce.client import AsyncClient, Backups, Policies, Snapshots
 from quiesce.errors import NoAnswer, NotAllowed, NotAuthenticated, QuiesceError, RepositoryMissing, from_reason
 from quiesce.facts import certificate_expires_soon, cluster_level, why_held_back
 from quiesce.text import DAY_MS, ago_text, clock_ms, duration_text, nodes_text, protection_text, size_text, time_text
 from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import Member, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
@@ -57,6 +59,7 @@ class ClusterView:
     policies: Sequence[Policy] | QuiesceError = ()
     jobs: Sequence[Job] | QuiesceError = ()
     repositories: Sequence[RepositoryStatus] | QuiesceError = ()
+    databases: Sequence[Database] | QuiesceError = ()
 
     @property
     def answers(self) -> dict[int, NodeStatus]:
@@ -88,13 +91,18 @@ async def ask_cluster(cluster: str, coordinator: str) -> ClusterView:
             members = sorted(found.members, key=lambda member: member.node_id)
             return await asyncio.gather(*(ask(client, member) for member in members))
 
+    async def ask_databases() -> Sequence[Database] | QuiesceError:
+        async with AsyncClient(cluster, timeout_s=_ANSWER_S, name="quiesce doctor") as client:
+            return await _answer(client.list_databases(), cluster)
+
     async with (
         Policies(coordinator, timeout_s=_ANSWER_S) as policies,
         Backups(coordinator) as backups,
         Snapshots(coordinator) as snapshots,
     ):
-        nodes, scheduled, jobs, repositories = await asyncio.gather(
+        nodes, databases, scheduled, jobs, repositories = await asyncio.gather(
             ask_nodes(),
+            ask_databases(),
             _answer(policies.list(), coordinator),
             _answer(backups.list(limit=100), coordinator),
             _answer(snapshots.list_repositories(), coordinator),
@@ -109,6 +117,7 @@ async def ask_cluster(cluster: str, coordinator: str) -> ClusterView:
         policies=scheduled,
         repositories=repositories,
         jobs=jobs,
+        databases=databases,
     )
 
 
@@ -246,6 +255,23 @@ def check_certificate_ends(view: ClusterView) -> Iterator[Problem]:
             )
 
 
+def check_indexes(view: ClusterView) -> Iterator[Problem]:
+    """Find unique indexes whose rebuild has met a duplicate key."""
+    if isinstance(view.databases, QuiesceError):
+        yield warning(
+            f"The indexes are not checked: {_reason(view.databases)}", "Correct this, and run the doctor again."
+        )
+        return
+    for database in view.databases:
+        for name, rebuild in sorted(database.rebuilds.items()):
+            if rebuild.failure:
+                yield failure(
+                    f"In the unique index {name} of database {database.name}, {duplicate_text(rebuild)}. "
+                    "Snapshots restore only without this index",
+                    "Change or delete one of the two records. The rebuild of the index then continues by itself.",
+                )
+
+
 def check_coordinator(view: ClusterView) -> Iterator[Problem]:
     """Find out whether a coordinator answers. Without one there are no backups."""
     if isinstance(view.policies, NotAllowed):
@@ -320,6 +346,7 @@ CLUSTER_CHECKS = (
     DoctorCheck("versions", check_versions, "All nodes have the same version."),
     DoctorCheck("disks", check_free_space, "All nodes have enough free space."),
     DoctorCheck("certificates", check_certificate_ends, "No certificate expires within 30 days."),
+    DoctorCheck("indexes", check_indexes, "No index that you may read reports a duplicate key."),
     DoctorCheck("coordinator", check_coordinator, "A coordinator answers."),
     DoctorCheck("backups", check_policies, "All policies have recent snapshots, and test restores succeed."),
     DoctorCheck("repositories", check_repositories, "The coordinator has no repository."),

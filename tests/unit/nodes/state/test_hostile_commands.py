@@ -296,7 +296,7 @@ def test_fault_in_writing_to_the_store_ends_the_process(replica: Replica, monkey
 
 @pytest.mark.parametrize("error", [MemoryError, OSError, RuntimeError])
 def test_what_is_of_one_node_ends_it(replica: Replica, monkeypatch: pytest.MonkeyPatch, error: type[Exception]) -> None:
-    def write_or_die(*_: Any) -> None:
+    def write_or_die(*_: Any, level: int) -> None:
         raise error
 
     monkeypatch.setattr(commands, "write", write_or_die)

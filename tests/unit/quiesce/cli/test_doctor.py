@@ -25,6 +25,7 @@ from quiesce.cli.main import cli
 from quiesce.cli.options import DaemonCommand
 from quiesce.errors import InvalidConfiguration, NoAnswer, NotAllowed, NotAuthenticated
 from quiesce.text import DAY_MS
+from quiesce.v1.database_pb2 import Database, IndexBuild
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_CATCHING_UP,
     SERVING_STATE_SERVING,
@@ -87,6 +88,7 @@ def test_a_healthy_cluster_has_one_good_line_for_each_check() -> None:
 
 FULL = DiskSpace(free_bytes=1, reserve_bytes=GIBIBYTE, full=True)
 OTHERS = [Member(node_id=3, internal_port=17101, active=False)]
+DUPLICATE = IndexBuild(failure="DUPLICATE_KEY", fields={"rid": "#6:0", "other": "#6:1", "key": '"a"'})
 WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("members", view(error=SILENT, nodes=()), "error", "The cluster does not answer: timed out"),
     ("members", view(error=NotAuthenticated(detail="expired"), nodes=()), "error", "The cluster refuses you: expired"),
@@ -105,6 +107,8 @@ WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("versions", view(status(3, cluster_level=ClusterLevel(level=3, held=True), applied_index=9)), "warning", "held"),
     ("disks", view(status(3, disk=FULL)), "error", "accepts no writes"),
     ("certificates", view(status(3, certificate_expires_ms=NOW_MS + DAY_MS)), "warning", "node 3 expires"),
+    ("indexes", view(databases=[Database(name="d", rebuilds={"U.name": DUPLICATE})]), "error", "#6:0 and #6:1"),
+    ("indexes", view(databases=SILENT), "warning", "not checked"),
     ("coordinator", view(policies=SILENT), "error", "No coordinator answers at 10.0.0.1:7100"),
     ("coordinator", view(policies=NotAllowed(user="web", right="monitor")), "warning", "may not see"),
     ("backups", view(policies=[]), "error", "No backup is scheduled"),

@@ -1,0 +1,47 @@
+"""Other versions of Python that run the code of this working copy. They come from conda-forge, and stay in build/."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from tests.paths import ROOT
+
+_INSTALL_S = 600
+
+
+def python_with_quiesce(version: str) -> str:
+    """Return the path of a Python such as `3.14`. The native module has the stable ABI, and serves each."""
+    if version == sysconfig.get_python_version():
+        return sys.executable
+    prefix = ROOT / "build" / f"python{version}"
+    python = prefix / "bin" / "python"
+    requirements = ROOT / "deploy" / "requirements.lock"
+    # It is written last, so an interrupted installation starts again.
+    installed = prefix / "requirements.lock"
+    if not installed.exists() or installed.read_text() != requirements.read_text():
+        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+        if conda is None:
+            pytest.skip(f"micromamba, mamba or conda is needed to install Python {version}")
+        shutil.rmtree(prefix, ignore_errors=True)
+        channel = ("--override-channels", "--channel", "conda-forge")
+        _run(conda, "create", "--yes", "--quiet", "--prefix", prefix, *channel, f"python={version}", "pip")
+        _run(python, "-m", "pip", "install", "--quiet", "--require-hashes", "--requirement", requirements)
+        shutil.copy(requirements, installed)
+    packages = prefix / "lib" / f"python{version}" / "site-packages"
+    (packages / "quiesce.pth").write_text(f"{ROOT}\n")
+    # The metadata has the version and the commands of the daemons.
+    for stale in packages.glob("quiesce-*.dist-info"):
+        shutil.rmtree(stale)
+    for metadata in Path(sysconfig.get_path("purelib")).glob("quiesce-*.dist-info"):
+        shutil.copytree(metadata, packages / metadata.name)
+    return str(python)
+
+
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, timeout=_INSTALL_S)
