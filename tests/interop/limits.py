@@ -10,6 +10,7 @@ import re
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import dropwhile
 
 from quiesce.orientdb import Difference, ExportSurvey
 from quiesce.orientdb.json_text import readable_default, readable_pattern
@@ -107,8 +108,10 @@ def _lost_links(one: Difference, side: Side) -> bool:
     if re.fullmatch(_LINK, left):
         return right == "null" and not side.holds(left)
     if _LINK_LIST.fullmatch(left) and _LINK_LIST.fullmatch(right):
-        stayed = re.findall(_LINK, right)
-        return [link for link in re.findall(_LINK, left) if side.holds(link) or link in stayed] == stayed
+        written, stayed = re.findall(_LINK, left), re.findall(_LINK, right)
+        # Only those before the first link to a record are removed. So a dangling link may be both removed and kept.
+        from_first_record = list(dropwhile(lambda link: not side.holds(link), written))
+        return stayed in (from_first_record, [link for link in written if side.holds(link) or link in stayed])
     if was != "m":
         return False
     links: dict[str, str | None] = json.loads(left)
@@ -232,7 +235,12 @@ LIMITS = [
     Limit("item-types", "Types inside lists and maps, which Quiesce writes beside OrientDB's own, are lost.", _shapes),
     Limit("rid-text", "Text that looks like a record id, in a field without type, becomes a link.", _rid_text),
     Limit("set-type", "A set that an old engine wrote without type gets the type of its schema.", _set_by_schema),
-    Limit("lost-links", "Links in lists and maps that lead to no record become null or are removed.", _lost_links),
+    Limit(
+        "lost-links",
+        "Links in lists and maps that lead to no record become null or are removed. At the start of a list, the import "
+        "keeps them, and the export removes them: `[dangling, link, dangling]` becomes `[link, dangling]`.",
+        _lost_links,
+    ),
     Limit("equals-in-name", "A field with `=` in its name loses its type.", _equals_in_name),
     Limit("flat-record", "Quotes in flat records, and those alone, keep a backslash.", _flat),
     Limit("custom-attributes", "Quotes in custom attributes of classes get a backslash.", _quotes_in_schema),

@@ -24,6 +24,13 @@ record, field by field with its type, class by class, index by index.
 * **Back**: differences between OrientDB's export, the database in Quiesce and Quiesce's own export.
 
 """
+_LIMITS_HEAD = """
+## OrientDB's limits
+
+`make interop` also carries databases with random writes through OrientDB; `make interop SEED=1000 SEEDS=500` tries 500
+of them. These limits explain every difference there, too. The column `times` counts only the files above.
+
+"""
 
 
 def page(passages: Iterable[Passage], engine: str) -> str:
@@ -33,8 +40,8 @@ def page(passages: Iterable[Passage], engine: str) -> str:
     lines = [f"| {columns} |", "|---" * (columns.count("|") + 1) + "|", *map(_row, passages)]
     total: Counter[str] = sum((one.limits for one in passages), Counter())
     limits = ["| limit | times | what OrientDB does |", "|---|---|---|"]
-    limits += [f"| {one.name} | {total[one.name]:,} | {one.says} |" for one in LIMITS if total[one.name]]
-    text = [_HEAD.format(engine=engine), *_lines(lines), "\n## OrientDB's limits\n\n", *_lines(limits)]
+    limits += [f"| {one.name} | {total[one.name]:,} | {one.says} |" for one in LIMITS]
+    text = [_HEAD.format(engine=engine), *_lines(lines), _LIMITS_HEAD, *_lines(limits)]
     return "".join(text)
 
 

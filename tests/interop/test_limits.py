@@ -24,6 +24,7 @@ RECORDS: list[dict[str, Any]] = [
         "link": "#9:1",
         "text": "#9:1",
         "gone": ["#9:1", "#9:77"],
+        "twice": ["#9:77", "#9:1", "#9:1", "#9:77"],
         "map": {"a": "#9:1", "b": "#9:77"},
         "empty": "",
         "byte": 7,
@@ -39,7 +40,7 @@ RECORDS: list[dict[str, Any]] = [
         "texts": ["#9:1", None],
         "old": "2014-05-13 16:53:20:123",
         "@fieldTypes": "link=x,gone=z,map=m,empty=b,byte=b,low=b,nan=d,nothing=l,day=a,float=f,a=b=l,n=l,list==[s,"
-        "old=t",
+        "old=t,twice=z",
     },
 ]
 
@@ -103,6 +104,8 @@ def test_the_same_is_the_same(tmp_path: Path) -> None:
         (2, {"map": {"a": "#9:77", "b": "#9:1"}}, {"map": None}, None),
         (2, {"gone": ["#9:1"]}, {}, "lost-links"),
         (2, {"gone": ["#9:77"]}, {}, None),
+        (2, {"twice": ["#9:1", "#9:1", "#9:77"]}, {}, "lost-links"),
+        (2, {"twice": ["#9:1", "#9:77"]}, {}, None),
         (2, {"link": "#9:2"}, {}, None),
         (2, {"link": None}, {}, None),
         (2, {}, {"text": "x"}, "rid-text"),

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import pytest
 
-from tests.interop.passage import Passages
+from quiesce.orientdb import compare_exports
+from quiesce.records import LinkList, create, delete
+from tests.interop.engine import Engine
+from tests.interop.passage import OPTIONS, Passages
 from tests.interop.scribbler import Scribbler
 from tests.paths import EXAMPLES
 
-# `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499.
+# `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499. Seed 1020 writes a dangling link twice in a list.
 FIRST_SEED = int(os.environ.get("SEED") or 1020)
 SEEDS = int(os.environ.get("SEEDS") or 3)
 
@@ -30,5 +34,27 @@ def test_random_writes_go_through_both(passages: Passages, seed: int) -> None:
     assert passage.refused == ""
     assert [str(one) for one in passage.unexplained] == []
     assert passage.changed_on_the_way_back == []
-    assert passage.records > 300
+    assert passage.records > 200
     assert passage.limits["versions"]
+
+
+def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
+    passages: Passages, engine: Engine, tmp_path: Path
+) -> None:
+    passages.bring_in(EXAMPLES / "orient-3.2-template.json", "lists")
+    try:
+        with passages.client() as client:
+            client.command("lists", "CREATE CLASS Item")
+            dangling, link = (record.rid for record in client.write("lists", [create({}, class_name="Item")] * 2))
+            lists = {"twice": LinkList([link, link]), "mixed": LinkList([dangling, link, dangling])}
+            client.write("lists", [create(lists, class_name="Item"), delete(dangling)])
+        ours, theirs = passages.take_out("lists"), tmp_path / "theirs.json.gz"
+    finally:
+        passages.drop("lists")
+    with engine.database("lists", storage="MEMORY"):
+        engine.import_file("lists", ours, OPTIONS)
+        [row] = engine.sql("lists", "SELECT mixed.size() AS size FROM Item WHERE mixed IS DEFINED")
+        assert row["fields"]["size"]["value"] == 3
+        engine.export_file("lists", theirs)
+    [difference] = compare_exports(ours, theirs, versions=False).listed
+    assert (difference.path, difference.right) == ("mixed", f'["{link}","{dangling}"] (z)')

@@ -22,5 +22,5 @@ def test_page() -> None:
     assert "| `good.json` | 3.2.34 | 13 | 1,234 | 0 | 1 | policies 2 | 0 | 0 |\n" in text
     assert "| `bad.json` | 2.1 | 11 | 0 | 1 | refused | – | 3 | 0 |\n" in text
     assert "| versions | 9 |" in text
-    assert "empty-binary" not in text
+    assert "| empty-binary | 0 |" in text
     assert (good.whole, bad.whole) == (True, False)

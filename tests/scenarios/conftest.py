@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from quiesce import Client
+from quiesce.limits import CHANNEL_OPTIONS
 from tests.scenarios.cluster import Cluster, use_test_certificate
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.launcher import Launcher
@@ -45,6 +46,16 @@ def launcher() -> Iterator[None]:
     yield
     Daemon.launcher.close()
     Daemon.launcher = None
+
+
+@pytest.fixture
+def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that stops reading a stream receives at most 64 KiB more of it.
+
+    Otherwise gRPC enlarges the window by the bandwidth that it measures, and may receive a whole scan in advance.
+    """
+    options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
+    monkeypatch.setattr("quiesce.rpc.server.CHANNEL_OPTIONS", options)
 
 
 @pytest.fixture(scope="module")

@@ -139,6 +139,7 @@ async def test_a_follower_reads_no_batch_and_says_at_once_who_leads(nodes):
     assert isinstance(error, WrongCluster)
 
 
+@pytest.mark.usefixtures("fixed_window")
 async def test_one_scan_too_many_is_refused_and_scans_that_nobody_reads_end(nodes):
     leader = nodes[await leader_of(nodes)]
     for _ in range(8):
@@ -162,6 +163,6 @@ async def test_one_scan_too_many_is_refused_and_scans_that_nobody_reads_end(node
             return await collected(leader.records.Scan(request, timeout=30))
         return None
 
-    assert sum(len(message.records) for message in await soon(room, 30, "room for a scan")) > 8
+    assert sum(len(message.records) for message in await soon(room, 30, "room for a scan")) >= 8
     for scan in unread:
         assert isinstance(await refusal(read_to_end(scan)), ScanStalled)

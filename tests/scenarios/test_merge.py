@@ -6,8 +6,10 @@ import json
 import time
 from pathlib import Path
 
+import pytest
+
 from quiesce import Client
-from quiesce.errors import DatabaseNotImporting, DuplicateKeyInExport, UnfinishedImport
+from quiesce.errors import DatabaseNotImporting, DuplicateKey, DuplicateKeyInExport, InvalidDocument, UnfinishedImport
 from quiesce.orientdb.reader import ExportReader
 from quiesce.records import create
 from quiesce.records.decoding import decode_document
@@ -105,3 +107,19 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
         assert contents(client) == before
         assert quiesce(*left).failure is DatabaseNotImporting
         client.drop_database(DATABASE)
+
+
+def test_records_without_a_schema_enter_their_class_and_its_indexes(
+    cluster: Cluster, people: Client, tmp_path: Path
+) -> None:
+    people.write(DATABASE, [create({"number": 1}, class_name="Person")])
+    path = tmp_path / "records.json"
+    records = [{"@type": "d", "@rid": f"#11:{number}", "@class": "Person", "number": number} for number in (1, 2)]
+    path.write_text(json.dumps({"records": records}))
+    assert merged(cluster, path).failure is DuplicateKeyInExport
+    assert merged(cluster, path, "--on-error=skip", "--skipped", str(tmp_path / "skipped.jsonl")).code == 0
+    assert sorted(row["number"] for row in people.query(DATABASE, "SELECT FROM Person")) == [1, 2]
+    with pytest.raises(DuplicateKey):
+        people.write(DATABASE, [create({"number": 2}, class_name="Person")])
+    with pytest.raises(InvalidDocument, match="@rid is not allowed"):
+        people.write(DATABASE, [create(b'{"@class":"Person","@rid":"#6:0"}', class_name="Person")])

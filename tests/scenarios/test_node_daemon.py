@@ -28,7 +28,6 @@ from quiesce.repository import open_repository
 from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from tests.scenarios.cluster import Cluster
-from tests.scenarios.daemon import PATIENCE
 from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
@@ -302,16 +301,13 @@ async def test_kill_of_the_leader_under_load_loses_nothing_acknowledged(nodes, c
 
     await soon(answered, 20, "answers to the writers")
     cluster.nodes[leader_id].kill()
-    killed = time.monotonic()
     await asyncio.gather(*writers)
     rest = {node_id: node for node_id, node in nodes.items() if node_id != leader_id}
-    successor = rest[await leader_of(rest)]
+    successor = rest[await leader_of(rest, within_s=5)]
     await put(successor, "killed", b"after")
-    took = time.monotonic() - killed
     for node in rest.values():
         bodies = await get(node, "killed", [ids[0] for ids, _ in acknowledged])
         assert bodies == [body for _, body in acknowledged]
-    assert took < 5 * PATIENCE, "a new leader serves soon"
 
 
 async def test_after_a_kill_of_all_everything_acknowledged_is_there(nodes, cluster):

@@ -20,11 +20,11 @@ from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.usefixtures("fixed_window")]
 # A scan needs two messages for so many accounts.
 ACCOUNTS = 3_000
 TOTAL = 3_000_000
-# 32 MB: more than gRPC keeps in a client that does not read.
+# 32 MB: many messages of a scan, so the node is still sending after the first row.
 PEOPLE = 2_000
 TEXT = "x" * 16_000
 LAST = "SELECT FROM Person ORDER BY number DESC LIMIT 1"
@@ -209,11 +209,12 @@ def test_a_node_that_dies_ends_only_queries_that_have_rows(cluster: Cluster) -> 
 
 
 def test_a_query_may_be_slow_but_not_stand_still(tmp_path: Path) -> None:
-    with Cluster(tmp_path, size=1, node_options={"scan-stall": "4s"}) as small, small.client() as client:
+    options = {"scan-stall": "4s", "max-scans": "1"}
+    with Cluster(tmp_path, size=1, node_options=options) as small, small.client(timeout_s=60) as client:
         client.create_database("bank")
         client.command("bank", "CREATE CLASS Person")
-        for _ in range(PEOPLE // 500):
-            client.write("bank", [create({"text": TEXT}, class_name="Person") for _ in range(500)])
+        for _ in range(PEOPLE // 125):
+            client.write("bank", [create({"text": TEXT}, class_name="Person") for _ in range(125)])
         count = 0
         for count, _ in enumerate(client.query("bank", "SELECT FROM Person"), 1):
             if count % 250 == 0:
@@ -221,7 +222,8 @@ def test_a_query_may_be_slow_but_not_stand_still(tmp_path: Path) -> None:
         assert count == PEOPLE
         rows = client.query("bank", "SELECT FROM Person")
         next(rows)
-        time.sleep(8)
+        # This query waits for the only place for a scan, until the node has ended the other one.
+        assert next(client.query("bank", "SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
         assert type(rest(rows)) is ScanStalled
 
 

@@ -11,6 +11,7 @@ from coordinator.documents import DocumentClass, DocumentStore
 from coordinator.leadership import LEASES, JobLease, Leadership, LeaseWatch
 from quiesce import errors
 from tests.unit.coordinator.fakes import FakeCluster
+from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
 NOTES = DocumentClass(
@@ -58,6 +59,7 @@ class Candidates:
         await asyncio.gather(self.tasks[name], return_exceptions=True)
 
 
+@in_virtual_time
 async def test_one_leads_until_it_dies_and_then_the_other() -> None:
     candidates = Candidates()
     one = candidates.start("one")
@@ -88,6 +90,7 @@ def test_without_a_known_leader_the_error_has_no_address_that_a_client_would_use
     assert "The leader is unknown." in str(refusal)
 
 
+@in_virtual_time
 async def test_after_its_restart_it_leads_at_once() -> None:
     candidates = Candidates()
     await asyncio.wait_for(candidates.start("one").gained.wait(), 5)
@@ -96,6 +99,7 @@ async def test_after_its_restart_it_leads_at_once() -> None:
     await candidates.kill("one")
 
 
+@in_virtual_time
 async def test_one_that_stood_still_neither_leads_nor_writes() -> None:
     candidates = Candidates()
     notes = DocumentStore(candidates.cluster, NOTES)
@@ -118,6 +122,7 @@ async def test_one_that_stood_still_neither_leads_nor_writes() -> None:
 
 
 @pytest.mark.parametrize("call", ["write", "write_answer", "scan"])
+@in_virtual_time
 async def test_lost_answers_change_nothing_about_who_leads(call: str) -> None:
     candidates = Candidates()
     one = candidates.start("one")
@@ -133,6 +138,7 @@ async def test_lost_answers_change_nothing_about_who_leads(call: str) -> None:
     await candidates.kill("one")
 
 
+@in_virtual_time
 async def test_what_is_written_under_the_lease_is_there_once_although_the_answer_was_lost() -> None:
     candidates = Candidates()
     notes = DocumentStore(candidates.cluster, NOTES)

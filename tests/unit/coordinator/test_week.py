@@ -10,7 +10,6 @@ import asyncio
 import gc
 import json
 import logging
-import selectors
 import sys
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator
@@ -34,6 +33,7 @@ from quiesce.snapshot import Manifest, ManifestPosition, TableSummary, Totals, e
 from quiesce.v1 import node_pb2
 from tests.unit.coordinator.drills.fakes import NoRuns
 from tests.unit.coordinator.fakes import NOTHING, FakeCluster, new_threads
+from tests.virtual_time import JumpingLoop
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -81,30 +81,6 @@ DRAFT = encode_manifest(
         ended_ms=2,
     )
 )
-
-
-class JumpingSelector(selectors.DefaultSelector):
-    """Does not wait: it says how far the clock has to jump."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.seconds = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        assert timeout is not None, "everything waits for something that never comes"
-        ready = super().select(0)
-        if not ready:
-            self.seconds += max(timeout, 0)
-        return ready
-
-
-class JumpingLoop(asyncio.SelectorEventLoop):
-    def __init__(self) -> None:
-        self._jumping = JumpingSelector()
-        super().__init__(self._jumping)
-
-    def time(self) -> float:
-        return self._jumping.seconds
 
 
 def unix_ms() -> int:

@@ -185,7 +185,10 @@ async def test_a_coordinator_that_takes_over_begins_gently_and_knows_what_was_be
 async def test_no_answer_ever_makes_a_backup_fail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, error: Exception
 ) -> None:
-    async def fails(*_: object, **__: object) -> None:
+    failed_calls = []
+
+    async def fails(*arguments: object, **_: object) -> None:
+        failed_calls.append(arguments)
         raise error
 
     cluster = FakeCluster()
@@ -197,7 +200,11 @@ async def test_no_answer_ever_makes_a_backup_fail(
     await leading.jobs.ready.wait()
     running = await leading.jobs.start(CreateBackupRequest(latency_budget_ms=50), new_repository(tmp_path))
     await until(lambda: running.job.step is BackupStep.SNAPSHOT)
-    await asyncio.sleep(0.1)
+    await until(lambda: failed_calls)
+    if fault == "client_latency":
+        # Late answers lower the rate. After other errors, only the first rate is sent.
+        limit = START if isinstance(error, errors.DeadlineExceeded) else START + 1
+        await until(lambda: any(rate < limit for rates in told(cluster).values() for rate in rates))
     cluster.worker_may_end.set()
     async for _ in running.feed.follow():
         pass
@@ -280,6 +287,7 @@ async def test_one_that_is_gone_is_waited_for_some_time_and_one_that_is_late_slo
         await until(lambda: nodes.rates and nodes.rates[-1] == FLOOR)
     nodes = Asked({1: DOWN, 2: DOWN})
     async with pacer_of(nodes):
+        await until(lambda: nodes.rates)
         await asyncio.sleep(0.3)
     assert set(nodes.rates) == {START}, "who hears of nobody does not know that nobody waits"
 

@@ -40,6 +40,7 @@ from quiesce.repository import open_repository
 from quiesce.snapshot import decode_manifest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
 from tests.unit.coordinator.fakes import NOTHING, POLICY, FakeCluster, make_histories, new_repository, new_threads
+from tests.virtual_time import in_virtual_time
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 
@@ -234,6 +235,7 @@ async def asked(cluster: FakeCluster, within_s: float = 5.0, stall_s: float = 1.
     return {one.node_id: one for one in found}
 
 
+@in_virtual_time
 async def test_every_answer_has_its_place(cluster: FakeCluster) -> None:
     cluster.held[3] = OTHER
     assert await asked(cluster) == {1: ReplicaContentId(1, NOTHING), 3: ReplicaContentId(3, OTHER)}
@@ -245,6 +247,7 @@ async def test_every_answer_has_its_place(cluster: FakeCluster) -> None:
     assert "no checkpoint" in found[3].why
 
 
+@in_virtual_time
 async def test_one_that_is_away_for_a_moment_is_asked_again(cluster: FakeCluster) -> None:
     cluster.fail["compute_content_id"] = [Unavailable(addresses="n", seconds=1, detail="restarting")] * 2
     assert await asked(cluster, stall_s=4.0) == {1: ReplicaContentId(1, NOTHING), 3: ReplicaContentId(3, NOTHING)}
@@ -252,6 +255,7 @@ async def test_one_that_is_away_for_a_moment_is_asked_again(cluster: FakeCluster
     assert "gone" in (await asked(cluster, stall_s=0.2))[1].why
 
 
+@in_virtual_time
 async def test_one_that_does_not_end_is_not_waited_for(cluster: FakeCluster) -> None:
     cluster.verification_may_end[3].clear()
     found = await asked(cluster, within_s=0.3)
@@ -259,6 +263,7 @@ async def test_one_that_does_not_end_is_not_waited_for(cluster: FakeCluster) -> 
     assert found[3].why == "it had read 2 of 3 pages when it was not waited for any longer"
 
 
+@in_virtual_time
 async def test_during_a_long_snapshot_they_begin_one_after_the_other(cluster: FakeCluster) -> None:
     def count() -> int:
         return cluster.calls.count("compute_content_id")
@@ -279,6 +284,7 @@ async def test_during_a_long_snapshot_they_begin_one_after_the_other(cluster: Fa
         assert count() == 4
 
 
+@in_virtual_time
 async def test_a_fault_in_asking_is_no_fault_of_the_backup(cluster: FakeCluster, monkeypatch: Any) -> None:
     def broken(*_: object, **__: object) -> None:
         raise KeyError("mistake")

@@ -28,6 +28,7 @@ from quiesce.repository import open_repository
 from quiesce.repository.summary import DrillRecord
 from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, put_snapshot
 from tests.unit.coordinator.fakes import new_repository, new_threads
+from tests.virtual_time import in_virtual_time
 
 STEPS = [step for step in DrillStep if step is not DrillStep.DONE]
 BROKEN = errors.QuiesceError(detail="it broke")
@@ -123,6 +124,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drill_module, "_GRACE_S", 0.01)
 
 
+@in_virtual_time
 async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: str) -> None:
     steps = Steps(location, {}, TimeLimits())
     drill = await steps.run()
@@ -149,6 +151,7 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
         (has_a_bug, errors.QuiesceError),
     ],
 )
+@in_virtual_time
 async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
     location: str, at: DrillStep, how: Behaviour, error: type[errors.QuiesceError]
 ) -> None:
@@ -168,6 +171,7 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
 
 
 @pytest.mark.parametrize("at", STEPS)
+@in_virtual_time
 async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, at: DrillStep) -> None:
     steps = Steps(location, {at: is_interrupted}, TimeLimits())
     drill = await steps.run()
@@ -188,6 +192,7 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
         (RECORDS, {"finding": "index x: gone", "findings": 3}, "index x: gone, and 2 more"),
     ],
 )
+@in_virtual_time
 async def test_a_difference_from_the_snapshot_is_recorded_beside_it(
     location: str, counts: dict[str, int], check: dict[str, Any], text: str
 ) -> None:
@@ -218,6 +223,7 @@ def test_dangling_links_are_no_failure() -> None:
     assert compare_check("c0ffee", {"people": 10}, found) == ""
 
 
+@in_virtual_time
 async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -> None:
     async def moves(steps: Steps) -> None:
         for done in range(10):
@@ -228,6 +234,7 @@ async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -
     assert (await Steps(location, {DrillStep.RESTORE: moves}, limits).run()).outcome is Outcome.VERIFIED
 
 
+@in_virtual_time
 async def test_a_cancelled_drill_removes_its_cluster(location: str) -> None:
     for at in (DrillStep.RESTORE, DrillStep.CLEAN):
         steps = Steps(location, {at: hangs}, TimeLimits())
@@ -308,6 +315,7 @@ def test_coordinators_on_one_machine_have_directories_of_their_own() -> None:
     assert str(os.geteuid()) in default_drill_directory("[::1]:7100").name
 
 
+@in_virtual_time
 async def test_what_does_not_fit_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     scratch = Scratch(tmp_path / "drills")
     cluster = TemporaryCluster(scratch, idle_s=1)

@@ -194,10 +194,10 @@ async def test_a_leader_confirms_what_was_acknowledged(tmp_path: Path) -> None:
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
         index = leader.consensus.status().commit_index
-        # As old as a tick.
-        await asyncio.sleep(0.1)
-        answer = await acknowledged(leader, by=follower)
-        assert answer.index >= index
+        # The answer may be as old as a tick.
+        async with asyncio.timeout(30):
+            while (answer := await acknowledged(leader, by=follower)).index < index:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
         assert answer.term == leader.consensus.status().term
         assert (await acknowledged(follower, by=leader)).term == 0
         replica = follower.consensus._node

@@ -43,6 +43,7 @@ from tests.unit.nodes.state.entries import (
     texts,
     write,
 )
+from tests.virtual_time import in_virtual_time
 
 Part = CombineRequest.Part
 # A stale read does not share a view with others.
@@ -118,6 +119,7 @@ async def test_the_parts_share_the_size_of_an_answer() -> None:
     assert min(service.limits) == 50
 
 
+@in_virtual_time
 async def test_the_end_of_a_call_ends_its_parts() -> None:
     service = Service()
     call = asyncio.ensure_future(anext(service.combine(GET, GET)))

@@ -23,6 +23,7 @@ from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, Not
 from quiesce.paths import default_reserve, free_bytes
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
+from tests.virtual_time import in_virtual_time
 
 RESERVE = 1000
 
@@ -109,12 +110,14 @@ async def looked(watch: FreeSpaceWatch) -> None:
     task.cancel()
 
 
+@in_virtual_time
 async def test_a_node_with_room_does_nothing() -> None:
     node, _, watch = made(5000)
     await looked(watch)
     assert (node.transferred, node.fallen, node.reluctant, watch.refusal()) == ([], [], False, None)
 
 
+@in_virtual_time
 async def test_a_full_leader_hands_leadership_to_who_has_room() -> None:
     node, _, watch = made(900)
     node.full = {3}
@@ -124,6 +127,7 @@ async def test_a_full_leader_hands_leadership_to_who_has_room() -> None:
     assert node.fallen == []
 
 
+@in_virtual_time
 async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None:
     node, _, watch = made(900)
     node.full = {2, 3}
@@ -135,6 +139,7 @@ async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None
     assert int(refusal.fields["retry_ms"]) > 0
 
 
+@in_virtual_time
 async def test_the_node_out_of_rotation_is_not_made_to_lead() -> None:
     node, _, watch = made(900)
     node.full, node.drained = {3}, 2
@@ -142,6 +147,7 @@ async def test_the_node_out_of_rotation_is_not_made_to_lead() -> None:
     assert node.transferred == []
 
 
+@in_virtual_time
 async def test_a_full_follower_that_cannot_follow_leaves_service() -> None:
     node, _, watch = made(100)
     node.leads, node.behind = False, True

@@ -18,6 +18,7 @@ from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, Unknown
 from quiesce.snapshot.history import Lineage
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from tests.virtual_time import in_virtual_time
 
 LEADER = 1
 
@@ -109,6 +110,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.parametrize("force", [False, True])
+@in_virtual_time
 async def test_which_voters_can_go(
     voters: int, dead: list[int], removed: int, without_force: bool, with_force: bool, force: bool
 ) -> None:
@@ -121,12 +123,14 @@ async def test_which_voters_can_go(
     assert len(leader.membership.nodes) == voters
 
 
+@in_virtual_time
 async def test_a_new_member_has_its_address_at_once() -> None:
     """Consensus does not know the address yet. A node that joined without it would end."""
     found = Leader(1, learners=[2]).members.response().members
     assert [(member.address, member.learner) for member in found] == [("h:1", False), ("h:2", True)]
 
 
+@in_virtual_time
 async def test_a_refusal_names_the_remedy() -> None:
     with pytest.raises(MembershipChangeRefused, match=r"node 1 or 2 would stop all writes. Add another node"):
         await Leader(3).remove(3)
@@ -134,6 +138,7 @@ async def test_a_refusal_names_the_remedy() -> None:
         await Leader(4, dead=[4]).remove(3)
 
 
+@in_virtual_time
 async def test_a_learner_can_always_go() -> None:
     leader = Leader(3, dead=[3], learners=[4, 5])
     assert await leader.remove(4) == [1, 2, 3, 5]
@@ -143,6 +148,7 @@ async def test_a_learner_can_always_go() -> None:
         await leader.remove(9)
 
 
+@in_virtual_time
 async def test_a_running_node_that_answers_late_is_not_taken_for_dead() -> None:
     leader = Leader(3)
     looks = iter(range(100))
@@ -151,6 +157,7 @@ async def test_a_running_node_that_answers_late_is_not_taken_for_dead() -> None:
         await leader.remove(3)
 
 
+@in_virtual_time
 async def test_the_leader_hands_over_before_it_goes() -> None:
     leader = Leader(4)
     with pytest.raises(NotLeader):
@@ -163,6 +170,7 @@ async def test_the_leader_hands_over_before_it_goes() -> None:
     assert leader.leads
 
 
+@in_virtual_time
 async def test_leadership_is_lost_during_the_check() -> None:
     leader = Leader(3)
     removal = asyncio.create_task(leader.remove(3))
@@ -172,6 +180,7 @@ async def test_leadership_is_lost_during_the_check() -> None:
         await removal
 
 
+@in_virtual_time
 async def test_another_node_goes_during_the_check() -> None:
     """Of four nodes, one can go. While the second removal waits, the first one ends."""
     leader = Leader(4)
@@ -185,6 +194,7 @@ async def test_another_node_goes_during_the_check() -> None:
         await removal
 
 
+@in_virtual_time
 async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> None:
     leader = Leader(3, dead=[3])
     assert await leader.add_without_id("h:3") == [1, 2, 4]
@@ -200,6 +210,7 @@ async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> Non
 
 
 @pytest.mark.parametrize("voters", [3, 5])
+@in_virtual_time
 async def test_a_running_node_is_never_replaced(voters: int) -> None:
     leader = Leader(voters, learners=[voters + 1])
     for address in ("h:1", f"h:{voters}", f"h:{voters + 1}"):
@@ -208,6 +219,7 @@ async def test_a_running_node_is_never_replaced(voters: int) -> None:
     assert len(leader.membership.nodes) == voters + 1
 
 
+@in_virtual_time
 async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
     leader = Leader(5, dead=[3, 4, 5])
     with pytest.raises(MembershipChangeRefused, match=r"A majority needs 3\. Start these nodes first"):
@@ -215,6 +227,7 @@ async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
     assert len(leader.membership.nodes) == 5
 
 
+@in_virtual_time
 async def test_a_replacement_continues_after_the_leader_failed_in_the_middle() -> None:
     leader = Leader(3, dead=[3])
     leader.refuses = True

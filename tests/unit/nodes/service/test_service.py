@@ -1,7 +1,7 @@
 """The edge of a node: the passage of calls, scans, the worker's supervision, a node in waiting."""
 
 import asyncio
-import time
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -33,6 +33,7 @@ from quiesce.errors import (
 from quiesce.rpc import error_of, open_channel, open_server
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from tests.simulation.engine import Rows, Table
+from tests.waiting import until
 
 REQUEST = record_pb2.OpenSessionRequest()
 
@@ -273,15 +274,21 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
 async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it():
     view, context, closed_inside = View({}), Context(), []
 
+    entered, may_return = threading.Event(), threading.Event()
+
     def messages():
-        time.sleep(0.1)
+        entered.set()
+        may_return.wait(30)
         closed_inside.append(view.closed)
         yield 0
 
     with ThreadPoolExecutor(2) as threads:
         streaming = asyncio.create_task(stream(context, view, messages(), threads, 5.0))
-        await asyncio.sleep(0.02)
+        await until(entered.is_set)
         streaming.cancel()
+        # The task handles its cancellation while the thread is still in the view.
+        await asyncio.wait({streaming}, timeout=0.05)
+        may_return.set()
         with pytest.raises(asyncio.CancelledError):
             await streaming
     assert closed_inside == [False]

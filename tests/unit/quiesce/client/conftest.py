@@ -20,5 +20,13 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 @pytest.fixture
 async def client(cluster: FakeCluster) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(cluster.addresses[:1], timeout_s=5, attempt_timeout_s=0.3) as client:
+    """A client that gives up no attempt only because the machine is busy."""
+    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=20) as client:
+        yield client
+
+
+@pytest.fixture
+async def impatient(cluster: FakeCluster) -> AsyncIterator[AsyncClient]:
+    """A client that soon gives up an attempt at a node that hangs."""
+    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=1) as client:
         yield client

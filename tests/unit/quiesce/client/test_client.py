@@ -44,6 +44,7 @@ from quiesce.records import RID, create
 from quiesce.rpc import open_server
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
 from tests.unit.quiesce.client.fake_node import FakeCluster, hang, lose, refuse
+from tests.waiting import until
 
 WRITE = [create({"a": 1}, class_name="P")]
 
@@ -92,22 +93,22 @@ async def test_a_read_moves_off_a_node_out_of_rotation_and_comes_back(
 
 
 async def test_a_lost_answer_is_asked_for_again_and_not_applied_twice(
-    cluster: FakeCluster, client: AsyncClient
+    cluster: FakeCluster, impatient: AsyncClient
 ) -> None:
     cluster.nodes[0].after["Write"] = [lose(), hang(), lose()]
-    first = await client.write("d", WRITE)
+    first = await impatient.write("d", WRITE)
     assert first.log_index == 2
     assert len(cluster.applied) == 1
-    await client.write("d", WRITE)
+    await impatient.write("d", WRITE)
     assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
-async def test_a_hung_node_does_not_eat_the_deadline(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_a_hung_node_does_not_eat_the_deadline(cluster: FakeCluster, impatient: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
         node.before["Get"] = [hang() for _ in range(20)]
         node.before["GetStatus"] = [hang() for _ in range(20)]
     for _ in range(10):
-        await client.get("d", [])
+        await impatient.get("d", [])
     # Each of the two costs one call one attempt, and is then left alone.
     assert calls(cluster, "Get") == [1, 1, 10]
 
@@ -149,7 +150,7 @@ async def test_nobody_there() -> None:
 
 async def test_a_write_whose_outcome_stays_open_says_so(cluster: FakeCluster) -> None:
     async with AsyncClient(cluster.addresses, timeout_s=0.6) as client:
-        await client.write("d", WRITE)
+        await client.write("d", WRITE, timeout_s=30)
         for node in cluster.nodes:
             node.after["Write"] = [lose() for _ in range(100)]
         with pytest.raises(OutcomeUnknown):
@@ -248,7 +249,7 @@ async def test_a_class_with_a_unique_index(cluster: FakeCluster, client: AsyncCl
 
 async def test_a_change_is_repeated_where_it_certainly_did_not_happen(cluster: FakeCluster) -> None:
     await cluster.nodes[0].stop()
-    async with AsyncClient(cluster.addresses, timeout_s=5) as client:
+    async with AsyncClient(cluster.addresses, timeout_s=30) as client:
         electing = asyncio.create_task(client.create_database("d"))
         await asyncio.sleep(0.1)
         cluster.leader_id = 2
@@ -367,7 +368,7 @@ async def test_a_read_after_an_unknown_outcome_is_proof_while_other_writes_are_o
             await client.write("d", WRITE, timeout_s=0.5)
         with pytest.raises(EarlierWriteOpen):
             await client.get("d", [], timeout_s=0.1)
-        await client.get("d", [], stale=True, timeout_s=0.1)
+        await client.get("d", [], stale=True, timeout_s=30)
         leader.before["Write"] = []
         await client.get("d", [])
         assert not open_write.done()
@@ -394,7 +395,7 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: FakeCl
     await client.write("d", WRITE)
     cluster.nodes[0].before["Write"] = [hang()]
     writing = asyncio.create_task(client.write("d", WRITE))
-    await asyncio.sleep(0.1)
+    await until(lambda: not cluster.nodes[0].before["Write"])
     writing.cancel()
     await asyncio.wait({writing})
     assert await positions(client) == [0, 1, 2]
@@ -530,7 +531,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_a_silent_coordinator_is_left_for_another(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with Backups(addresses, timeout_s=0.5) as client:
+    async with Backups(addresses, timeout_s=2) as client:
         for _ in range(3):
             assert [job.id for job in await client.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
@@ -557,7 +558,7 @@ async def test_what_may_be_done_already_is_not_asked_of_another(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with Policies(addresses, timeout_s=0.5) as client:
+    async with Policies(addresses, timeout_s=2) as client:
         with pytest.raises(DeadlineExceeded):
             await client.run("nightly")
         assert (silent.asked, other.asked) == (1, 0)
@@ -594,10 +595,10 @@ async def test_further_requests_wait_if_many_are_on_their_way(cluster: FakeClust
     for node in cluster.nodes:
         node.before["Get"] = [answered.wait] * 100
     reads = [asyncio.ensure_future(client.get("d", [RID(9, position)])) for position in range(40)]
-    await asyncio.sleep(0.2)
-    assert sum(calls(cluster, "Get")) == before + 8
+    await until(lambda: sum(calls(cluster, "Get")) >= before + 8)
     # Writes do not wait for reads. A read that cannot begin within its time says why.
     await client.write("d", WRITE)
+    assert sum(calls(cluster, "Get")) == before + 8
     with pytest.raises(NoAnswer, match="earlier requests of this client"):
         await client.get("d", [RID(9, 0)], timeout_s=0.1)
     answered.set()

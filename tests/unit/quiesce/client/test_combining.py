@@ -8,7 +8,8 @@ import pytest
 
 from quiesce.client import AsyncClient, combining
 from quiesce.records import RID, create
-from tests.unit.quiesce.client.fake_node import FakeCluster, hang
+from tests.unit.quiesce.client.fake_node import FakeCluster
+from tests.waiting import until
 
 
 async def test_requests_of_one_moment_share_calls_and_keep_their_answers(
@@ -36,6 +37,7 @@ async def test_requests_wait_for_the_answers_to_earlier_ones_and_then_share_a_ca
     reads = []
     for position in range(4):
         reads.append(asyncio.ensure_future(client.get("d", [RID(9, position)])))
+        await until(lambda: any("Get" in node.calls for node in cluster.nodes))
         await asyncio.sleep(0.02)
     assert [call for node in cluster.nodes for call in node.calls if call in ("Get", "Combine")] == ["Get"]
     answered.set()
@@ -74,11 +76,13 @@ async def test_a_request_that_hangs_does_not_delay_the_others_of_its_call(
     cluster: FakeCluster, client: AsyncClient
 ) -> None:
     first = await client.write("d", [create({}, class_name="P")])
-    cluster.nodes[0].before["Write"] = [hang(0.2)]
+    may_continue = asyncio.Event()
+    cluster.nodes[0].before["Write"] = [may_continue.wait]
     writes = [asyncio.ensure_future(client.write("d", [create({}, class_name="P")])) for _ in range(10)]
     ended, waiting = await asyncio.wait(writes, return_when=asyncio.FIRST_COMPLETED)
     assert ended
     assert waiting
+    may_continue.set()
     answers = await asyncio.gather(*writes)
     assert sorted(answer.log_index - first.log_index for answer in answers) == list(range(1, 11))
     assert len(cluster.applied) == 11
@@ -103,9 +107,10 @@ async def test_an_older_node_gets_single_requests(cluster: FakeCluster, client: 
 
 
 async def test_a_lone_request_ends_with_its_caller(cluster: FakeCluster) -> None:
-    ended = asyncio.Event()
+    reached, ended = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:
+        reached.set()
         try:
             await asyncio.sleep(30)
         finally:
@@ -116,7 +121,7 @@ async def test_a_lone_request_ends_with_its_caller(cluster: FakeCluster) -> None
         for node in cluster.nodes:
             node.before["Get"] = [wait]
         reading = asyncio.ensure_future(client.get("d", [RID(9, 0)]))
-        await asyncio.sleep(0.1)
+        await until(reached.is_set)
         reading.cancel()
         async with asyncio.timeout(5):
             await ended.wait()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import tempfile
 from pathlib import Path
@@ -15,11 +16,11 @@ from hypothesis import strategies as st
 from nodes.offline.check import extent_of
 from nodes.state.writes import RESERVED_KEYS_LEVEL
 from quiesce._native import remove_invalid_keys, reserved_key_error
-from quiesce.errors import MalformedExport
+from quiesce.errors import InvalidDocument, MalformedExport
 from quiesce.orientdb import ExportReport, ImportOptions, export_database, import_export, import_plan, importer
 from quiesce.orientdb.inspection import inspect_export
 from quiesce.orientdb.options import ExportOptions, engine_version
-from quiesce.records import Record, decode_document
+from quiesce.records import RID, Record, decode_document
 from quiesce.records.body import MAX_NESTING
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
@@ -32,6 +33,7 @@ from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
 from tests.unit.quiesce.orientdb import files
 from tests.unit.quiesce.orientdb.cluster_in_memory import ClusterInMemory
+from tests.unit.quiesce.sql.memory import Memory
 
 # The record clusters of the class Item, of records without a class, and of a running merge.
 ITEMS, CLASSLESS, MERGED = 6, 3, 7
@@ -177,10 +179,24 @@ async def copy_by_export(cluster: ClusterInMemory, path: Path) -> tuple[bytes, E
     return cluster.databases["copy"].records[4, 0].body, report
 
 
+def run_statements(record: Record) -> None:
+    memory = Memory()
+    rid = RID(CLASSLESS, 0)
+    memory.records[rid] = Record(rid, 1, record.kind, record.body)
+    for projection in ("*", "a.@class, a.a, b[0]", "a.asString()"):
+        assert len(memory.run(f"SELECT {projection} FROM {rid}")) == 1
+    # A field that the library cannot write is a typed error. The record can always be replaced.
+    with contextlib.suppress(InvalidDocument):
+        memory.run(f"UPDATE {rid} SET c = 1")
+    memory.run(f"UPDATE {rid} CONTENT {{}}")
+
+
 async def run_readers(body: bytes, folder: Path) -> bytes:
     """Give a stored document to every reader. Return it after an export and an import."""
     cluster = database_with(body)
-    encoded(row_object(RecordRow.of(Record.of(cluster.databases["source"].records[4, 0]))))
+    record = Record.of(cluster.databases["source"].records[4, 0])
+    encoded(row_object(RecordRow.of(record)))
+    run_statements(record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
     inspect_export(folder / "export.json")
     # Record cluster 4 gets another id in both of these, so all links are rewritten.

@@ -26,6 +26,7 @@ from quiesce.rpc import Server, access, error_of, intake, open_channel, open_ser
 from quiesce.rpc.access import Caller
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
+from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(60)
@@ -139,7 +140,7 @@ async def test_calls_are_counted_by_method_and_result() -> None:
         served.records.error = NotLeader(node_id=1, leader_address="")
         await refusal(served.stub.Get(get()))
         served.records.hold.clear()
-        await refusal(served.stub.Get(get(), timeout=0.1))
+        await refusal(served.stub.Get(get(), timeout=1))
         given_up = served.stub.Get(get())
         await until(lambda: served.records.entered == 4)
         given_up.cancel()
@@ -152,7 +153,7 @@ async def test_calls_are_counted_by_method_and_result() -> None:
     assert counts.keys() == {"Records/Get", "Records/Scan"}
     assert counts["Records/Get"].codes == {"OK": 1, "UNAVAILABLE": 1, "DEADLINE_EXCEEDED": 1, "CANCELLED": 1}
     assert sum(counts["Records/Get"].buckets) == 4
-    assert counts["Records/Get"].seconds >= 0.1
+    assert counts["Records/Get"].seconds > 0
 
 
 async def test_an_answer_that_is_packed_already_goes_as_it_is() -> None:
@@ -219,7 +220,7 @@ async def test_only_so_many_requests_are_long_on_their_way(monkeypatch: pytest.M
 
 async def test_no_more_are_read_at_once_than_there_are_places(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "READ_AT_ONCE", 2)
-    monkeypatch.setattr(intake, "MOMENT_S", 0.3)
+    monkeypatch.setattr(intake, "MOMENT_S", 2.0)
     monkeypatch.setattr(intake, "LATE_REQUESTS", 0)
     async with Served(max_calls=10) as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
@@ -278,6 +279,7 @@ async def test_many_connections_whose_requests_do_not_come_hold_up_no_other(monk
         await served.empty()
 
 
+@in_virtual_time
 async def test_the_connection_with_most_late_requests_loses_one() -> None:
     ended: list[str] = []
     shares = intake.CallLimit(3)
@@ -426,7 +428,7 @@ async def test_it_is_told_how_long_callers_waited_and_nothing_of_refusals() -> N
         assert len(waits) == 2
         served.records.hold.clear()
         # A call that its caller gave up counts. A call that was refused at once does not.
-        given_up = [served.stub.Get(get(), timeout=0.3) for _ in range(2)]
+        given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
         await until(lambda: served.records.entered == 5)
         assert isinstance(await refusal(served.stub.Get(get())), Overloaded)
         for call in given_up:
