@@ -410,6 +410,7 @@ class Discovery:
         # Set while `_following` runs, after the members were requested for the first time.
         self._drain_known = asyncio.Event()
         self._seen_s = self._used_s = 0.0
+        self._closed = False
         self.cluster_id: str | None = None
 
     async def ready(self, attempts: Attempts) -> None:
@@ -435,6 +436,8 @@ class Discovery:
             await attempts.pause()
         if known is None:
             attempts.asked.clear()
+        if self._closed:
+            return
         self._used_s = time.monotonic()
         if self._following is None or self._following.done():
             self._following = asyncio.create_task(self._follow_drains(refresh=known is not None))
@@ -494,6 +497,7 @@ class Discovery:
 
     async def close(self) -> None:
         """Cancel the background tasks."""
+        self._closed = True
         tasks = [task for task in (self._asking, self._watching, self._following) if task is not None]
         for task in tasks:
             task.cancel()

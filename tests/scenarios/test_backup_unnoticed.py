@@ -162,7 +162,7 @@ def back_up(cluster: Cluster, node_id: int = 0) -> backup_pb2.Job:
 
 @contextlib.contextmanager
 def slow_backup(cluster: Cluster, node_id: int) -> Iterator[Backup]:
-    """Keep a node drained by a backup that would take an hour."""
+    """Keep a node (0: any) drained by a backup that would take very long."""
     backup = Backup(cluster, node_id=node_id, rate_limit=1_000)
     job = backup.wait_for("snapshot")
     try:
@@ -389,24 +389,36 @@ def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web)
 
 
 @pytest.mark.long
-def test_lease_stays_soft_if_its_node_stops_and_operators_still_drain_hard(cluster: Cluster) -> None:
-    first, second = cluster.followers()
-    with cluster.client() as client, blocking_channel(cluster.members[second]) as channel:
-        records = RecordsStub(channel)
-        with slow_backup(cluster, first) as backup:
-            with pytest.raises(LeaseInUse):
-                client.admin.drain(second, "operator", "new disk", 60_000)
-            with repeating({"second": lambda: records.Get(FIRST_ITEM, timeout=30)}):
-                assert cluster.nodes[first].stop() == 0
-                cluster.nodes[first].start()
-                until(lambda: backup.job.node_id == second and backup.job.step == "snapshot", 30, "the lease moves")
-                assert client.admin.status(second).lease.soft
-                records.Get(FIRST_ITEM, timeout=30)
+def test_drain_stays_soft_if_the_node_stops_and_the_lease_moves(cluster: Cluster) -> None:
+    followers = set(cluster.followers())
+    with cluster.client() as client, slow_backup(cluster, 0) as backup, contextlib.ExitStack() as stack:
+        first = backup.job.node_id
+        [second] = followers - {first}
+        with pytest.raises(LeaseInUse):
+            client.admin.drain(second, "operator", "new disk", 60_000)
+        read = reads_of_one_node(stack, cluster.members[second], client)
+        with repeating({"second": read}):
+            assert cluster.nodes[first].stop() == 0
+            cluster.nodes[first].start()
+            until(lambda: backup.job.node_id == second and backup.job.step == "snapshot", 30, "the lease moves")
+            read()
 
-        lease = client.admin.drain(second, "operator", "new disk", 60_000)
-        until(lambda: client.admin.status(second).serving == SERVING_STATE_DRAINED, 10, "drained")
+
+def test_drained_leader_answers_and_only_the_drain_of_an_operator_refuses(cluster: Cluster) -> None:
+    node = cluster.leader()
+    with cluster.client() as client, contextlib.ExitStack() as stack:
+        read = reads_of_one_node(stack, cluster.members[node], client)
+        with repeating({"leader": read}):
+            lease = client.admin.drain(node, "test", "a soft drain of the leader", 60_000, soft=True)
+            until(lambda: cluster.leader() not in (0, node), 20, "another node leads")
+            read()
+            client.admin.undrain(lease.epoch)
+            cluster.wait_until_serving()
+
+        lease = client.admin.drain(node, "operator", "new disk", 60_000)
+        until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED, 10, "drained")
         with pytest.raises(grpc.RpcError) as refused:
-            records.Get(FIRST_ITEM, timeout=30)
+            read()
         assert isinstance(error_of(refused.value, addresses=""), OutOfService)
         client.admin.undrain(lease.epoch)
     cluster.wait_until_serving()
