@@ -186,7 +186,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         decision: Decision | None = None
         if manifest.policy:
             try:
-                decision = await self._keeper.explain(manifest.policy, location, manifest.snapshot_id)
+                decision = await self._keeper.explain(manifest.policy, location, manifest)
             except UnknownPolicy:
                 other = f"its policy {manifest.policy} no longer exists: only `quiesce snapshots delete` deletes it"
             else:

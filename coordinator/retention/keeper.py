@@ -254,15 +254,17 @@ class Keeper:
             found += await self._plan_at(self._locate(place), policy, now_ms, coming)
         return [decision for decision in found if decision.snapshot_id != _COMING]
 
-    async def explain(self, name: str, location: str, snapshot_id: str) -> Decision | None:
+    async def explain(self, name: str, location: str, manifest: Manifest) -> Decision | None:
         """Return what the rules of a policy decide about a snapshot; None if it is not one of the policy.
 
         Raises:
             UnknownPolicy: no policy has this name.
         """
         policy = (await self._policies.find(name)).value
+        if not (await self._owner(policy)).owns(manifest):
+            return None
         decisions = await self._plan_at(location, policy, await self._calendar_ms())
-        return next((decision for decision in decisions if decision.snapshot_id == snapshot_id), None)
+        return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
 
     async def _plan_at(
         self, location: str, policy: BackupPolicy, now_ms: int, coming: Kept | None = None

@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from quiesce.cli import main
-from quiesce.cli.commands import snapshots
+from quiesce.cli.commands import policies, snapshots
 from quiesce.cli.main import run
 from quiesce.cli.options import cluster_option
 from quiesce.cli.output import Output, pass_output
@@ -246,3 +246,12 @@ def test_a_password_needs_a_terminal_or_a_file() -> None:
     )
     assert done.returncode == ExitCode.INVALID
     assert "--password-file" in done.stderr
+
+
+@pytest.mark.parametrize("subcommand", [policies.create, policies.update])
+def test_keep_within_refuses_the_unit_m(subcommand: click.Command) -> None:
+    [option] = [option for option in subcommand.params if option.name == "keep_within"]
+    for text in ("7m", "7 m", "1h30m", "2m10s"):
+        with pytest.raises(click.BadParameter, match="months in restic"):
+            option.type.convert(text, None, None)
+    assert [option.type.convert(text, None, None) for text in ("7min", "7 min", "500ms")] == [420_000, 420_000, 500]
