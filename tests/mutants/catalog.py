@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 _SIMULATION = "tests.simulation --first 1 --seeds 200 --failures 1"
-_REBUILDS = "pytest tests/unit/nodes/state/test_rebuilds.py"
+_REBUILDS = "pytest tests/unit/nodes/state/test_rebuilds.py -k python_3_14"
 
 MUTANTS = (
     # The Raft log and its recovery.

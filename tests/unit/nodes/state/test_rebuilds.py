@@ -169,7 +169,7 @@ def test_index_of_python_3_14_is_right_before_its_rebuild(replica):
     assert len(replica.index(INDEX)) == 2
 
 
-def test_rebuild_removes_the_entry_of_a_deleted_record_and_survives_restarts(replica):
+def test_rebuild_removes_stale_entries_of_python_3_14_and_survives_restarts(replica):
     with version_0_2_0(python_3_14=True):
         replica.ok(write(*(create("U", name=f"{CAPITAL}{number}") for number in range(3))))
     with version_0_2_0(python_3_14=False):
