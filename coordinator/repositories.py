@@ -25,7 +25,7 @@ from quiesce.errors import (
 )
 from quiesce.paths import DEFAULT_REPOSITORY, repository_place, shared_repository
 from quiesce.repository import Repository, VerifyStep, open_repository, verify_snapshot
-from quiesce.repository.protection import ANY_PROTECTION, Protection, check_protection, init_command
+from quiesce.repository.protection import ANY_PROTECTION, Protection, check_protection, init_command, needs_encryption
 from quiesce.repository.removal import held
 from quiesce.repository.summary import DrillRecord, put_drill, summarise, summarise_all
 from quiesce.snapshot import Manifest, decode_manifest
@@ -155,7 +155,7 @@ class Repositories:
             try:
                 repository, created = _open(location, expected), False
             except RepositoryMissing:
-                if not create:
+                if not create or (expected.id and expected.encrypted):
                     raise lost_repository(location, expected) from None
                 repository, created = _open(location, expected._replace(id=""), create=True), True
             repository.objects.check_writable()
@@ -178,6 +178,7 @@ class Repositories:
             except RepositoryMissing:
                 if expected.id:
                     raise lost_repository(location, expected) from None
+                status.expected.encrypted |= needs_encryption(repository_place(location))
                 raise
             status.actual.CopyFrom(actual.to_message())
             check_protection(repository_place(location), actual, expected)

@@ -92,12 +92,13 @@ def check_creatable(place: Path | Bucket, minimum: Protection) -> None:
     """Check that a backup or a copy may create a repository by itself. Raises RepositoryMissing with the remedy."""
     if minimum.encrypted or needs_encryption(place):
         # With the cluster's key alone, the snapshots would be lost together with the cluster.
-        reason = "it must be encrypted, and that needs a recovery key"
+        reason = "it must be encrypted, and that needs a recovery key. Create it with"
     elif minimum.lock_days and not isinstance(place, Bucket):
-        reason = f"it should lock snapshots for {minimum.lock_days} days, and only a bucket can do that"
+        reason = f"it should lock snapshots for {minimum.lock_days} days, so use a bucket with object lock. "
+        reason += "To give up the locks, create it with"
     else:
         return
-    raise RepositoryMissing(repository=place, detail=f"{reason}. Create it with `{init_command(place, minimum)}`")
+    raise RepositoryMissing(repository=place, detail=f"{reason} `{init_command(place, minimum)}`")
 
 
 def init_command(place: Path | Bucket, minimum: Protection) -> str:

@@ -334,7 +334,9 @@ def check_repositories(view: ClusterView) -> Iterator[Problem]:
             continue
         error = from_reason(status.error_reason, dict(status.error_fields))
         if isinstance(error, RepositoryMissing) and not status.expected.id:
-            yield Problem(Severity.OK, f"Repository {status.name} does not exist yet", "")
+            text = f"Repository {status.name} does not exist yet"
+            # The first backup or copy creates only a plain repository.
+            yield warning(text, error.message()) if status.expected.encrypted else Problem(Severity.OK, text, "")
         else:
             yield failure(f"Repository {status.name} cannot be used", error.message())
 

@@ -35,9 +35,9 @@ START = 1_795_000_000_000
 class Site:
     """A policy whose snapshots are copied from one directory to another."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, source: str = "") -> None:
         self.time_ms = START
-        self.here, self.there = directory / "here", directory / "there"
+        self.here, self.there = source or directory / "here", directory / "there"
         self.policies = PolicyStore(FakeCluster())
         self.histories = make_histories(FakeCluster())
         names = {"default": str(self.here), "offsite": str(self.there)}

@@ -22,6 +22,7 @@ from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.snapshot_pb2 import AcceptRepositoryRequest
 from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.unit.coordinator.fakes import FakeCluster, draft
+from tests.unit.coordinator.test_copies import HOUR, Site
 from tests.unit.quiesce.repository.conftest import s3
 
 __all__ = ["s3"]
@@ -111,6 +112,20 @@ async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: FakeCl
     await start(cluster, address).check_writable(address, create=True)
     assert open_repository(address).protection.lock_days == 30
     await start(cluster, address).check_writable(address, create=False)
+
+
+@pytest.mark.xdist_group("s3")
+async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted(s3: S3Server, tmp_path: Path) -> None:
+    site = Site(tmp_path, source=s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET))
+    create_repository(str(site.here), {}, 1, 1)
+    snapshot_id = await site.backup(10)
+    # `copy` creates the plain target when it lists the copies.
+    for remedy in ("use a bucket with object lock", "quiesce repository accept"):
+        assert await site.copy() == []
+        assert remedy in (await site.policy()).copy_state("offsite").last_error
+        site.time_ms += HOUR
+    await Repositories(RepositoryThreads(site.known)).accept(str(site.there), open_repository(site.there).protection)
+    assert await site.copy() == [snapshot_id]
 
 
 async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: FakeCluster, location: str) -> None:
