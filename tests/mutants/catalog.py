@@ -166,8 +166,8 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         "missing-mount-becomes-a-repository",
         breaks="a backup creates an empty repository where a file system is not mounted, and all snapshots seem gone",
         kill="pytest tests/unit/coordinator/backup/test_service.py -k repository_that_is_gone",
-        where="coordinator.backup.jobs:_published",
-        changes={"job.verdict is Verdict.SUCCEEDED": "False"},
+        where="coordinator.backup.jobs:Jobs._prepare",
+        changes={"not used": "True"},
     ),
     Mutant(
         "every-proposal-is-an-entry",
