@@ -18,8 +18,8 @@ from dataclasses import dataclass
 import pytest
 import structlog
 
+from coordinator.backup import histories, pacing, runner
 from coordinator.backup import jobs as jobs_module
-from coordinator.backup import pacing, runner
 from coordinator.backup.jobs import Jobs
 from coordinator.backup.model import JobTimeouts, Moment
 from coordinator.leadership import Leadership
@@ -238,6 +238,8 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(runner, "SIGN_OF_LIFE_S", 0.0)
     # A second in the product: as with renewals, a week of them would take most of the time.
     monkeypatch.setattr(pacing, "PERIOD_S", 600.0)
+    # The repository in memory has no manifests.
+    monkeypatch.setattr(histories, "_read_manifests", lambda *_: asyncio.sleep(0, []))
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield

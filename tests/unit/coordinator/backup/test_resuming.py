@@ -339,7 +339,7 @@ async def test_a_state_whose_outcome_stayed_unknown_is_not_taken_for_that_of_ano
     entry = await journal.create(record())
     cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="x")]
     cluster.fail["get"] = [errors.NoLeader()]
-    with pytest.raises(errors.NoLeader):
+    with pytest.raises(errors.FailedAfterChange):
         await journal.advance(entry, record(step=BackupStep.PUBLISH))
     await journal.advance(entry, record(step=BackupStep.RELEASE))
     assert [found.value.step for found in await journal.latest()] == ["release"]
