@@ -341,4 +341,4 @@ class ReplicaVerification:
                 self._tell_read(node_id, last.bytes_read)
         if not last.content_id:
             return ReplicaContentId(node_id, why="its worker ended without a result")
-        return ReplicaContentId(node_id, last.content_id)
+        return ReplicaContentId(node_id, last.content_id, trusted_base=last.pages_reused > 0 and not last.checksum)

@@ -251,6 +251,7 @@ class Taken(Answer):
     # From the draft.
     checksum: str = ""
     reread_why: str = ""
+    trusted_base: bool = False
     # Set if there is no draft, because the records of the replica do not match its checksums.
     mismatch: Failure | None = None
     # Further lines for the job's history.
@@ -258,7 +259,7 @@ class Taken(Answer):
 
     def judge(self, node_id: int) -> Judgement:
         """Compare the snapshot, which node `node_id` has made, with the other replicas."""
-        return judge(node_id, self.content_id, self.replica_content_ids, self.checksum)
+        return judge(node_id, self.content_id, self.replica_content_ids, self.checksum, trusted_base=self.trusted_base)
 
 
 @dataclass(frozen=True, slots=True)

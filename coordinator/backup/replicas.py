@@ -300,6 +300,8 @@ class ReplicaContentId:
     reread_why: str = ""
     # An earlier backup has found it to differ, so it read all records.
     was_diverged: bool = False
+    # It took pages from the base without a check, as version 0.2.0 does.
+    trusted_base: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,7 +321,9 @@ class Judgement:
     notes: tuple[str, ...]
 
 
-def judge(node_id: int, content_id: str, others: Sequence[ReplicaContentId], checksum: str = "") -> Judgement:
+def judge(
+    node_id: int, content_id: str, others: Sequence[ReplicaContentId], checksum: str = "", *, trusted_base: bool = False
+) -> Judgement:
     """Compare a replica's snapshot with the other replicas: first the checksums, and then the content ids.
 
     The majority of the nodes that answered is right. Without a majority it is unknown which replica is right, so the
@@ -331,14 +335,23 @@ def judge(node_id: int, content_id: str, others: Sequence[ReplicaContentId], che
         content_id: that of the snapshot. Empty: there is none, because the records did not match their checksums.
         others: the answers of the other replicas.
         checksum: that of the snapshot's records. Empty: its worker has an older version.
+        trusted_base: the snapshot has pages from the base, and nothing has checked them.
     """
-    answers = [ReplicaContentId(node_id, content_id, checksum=checksum, mismatched=not content_id), *others]
+    answers = [
+        ReplicaContentId(node_id, content_id, checksum=checksum, mismatched=not content_id, trusted_base=trusted_base),
+        *others,
+    ]
     faulty = {answer.node_id for answer in answers if answer.damaged or answer.mismatched or answer.was_diverged}
     checksums = {answer.node_id: answer.checksum for answer in answers if answer.checksum}
     right_checksum = _majority(checksums, without=faulty)
     differences = _differences("checksum", checksums, right_checksum)
     said = {answer.node_id: answer.content_id for answer in answers if answer.content_id}
     right = _majority(said, without=faulty | differences.keys())
+    checked = {answer.content_id for answer in answers if answer.content_id and not answer.trusted_base}
+    only_base_agrees = right is not None and bool(checked) and right not in checked
+    if only_base_agrees:
+        # The majority may share a wrong base. It must not outvote a node that has read its records.
+        right = None
     differences |= _differences("content id", said, right)
     equal = {node for node in said if said[node] == right} - differences.keys()
     diverged = differences.keys() | {answer.node_id for answer in answers if answer.damaged}
@@ -350,6 +363,9 @@ def judge(node_id: int, content_id: str, others: Sequence[ReplicaContentId], che
     refusal = None
     if checksum and checksum != right_checksum:
         refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(checksums, right_checksum))
+    elif only_base_agrees:
+        detail = f"{_who_held_what(said, content_id)}; nodes of version 0.2.0 may share a wrong base, so upgrade them"
+        refusal = ReplicaDiverged(node_id=node_id, detail=detail)
     elif content_id != right:
         refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(said, right))
     elif len(said) > 1:

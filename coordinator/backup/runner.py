@@ -483,6 +483,7 @@ class BackupRunner:
             size=size,
             checksum=manifest.records_checksum,
             reread_why=manifest.reread_why,
+            trusted_base=manifest.totals.pages_reused > 0 and not manifest.records_checksum,
         )
 
     async def _release(self, effect: effects.ReleaseLease) -> None:

@@ -111,6 +111,14 @@ def test_a_slow_replica_still_votes_with_its_checksum() -> None:
     assert outcome(judge(2, A, [slow[0], ReplicaContentId(3, C, checksum=C)], checksum=B)) == (True, (3,), (2,))
 
 
+def test_old_nodes_with_one_base_do_not_outvote_a_node_that_read_all() -> None:
+    old = [ReplicaContentId(node, B, trusted_base=True) for node in (1, 3)]
+    assert outcome(judge(2, A, old)) == (False, (), ())
+    assert outcome(judge(2, B, [old[0], ReplicaContentId(3, A)], trusted_base=True)) == (False, (), ())
+    assert outcome(judge(2, A, [old[0], ReplicaContentId(3, B)])) == (False, (2,), ())
+    assert outcome(judge(2, B, old, trusted_base=True)) == (True, (), (1, 2, 3))
+
+
 def test_equal_checksums_do_not_hide_another_schema() -> None:
     answers = [ReplicaContentId(node, B, checksum=C) for node in (1, 3)]
     assert outcome(judge(2, A, answers, checksum=C)) == (False, (2,), ())
