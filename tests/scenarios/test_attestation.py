@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from nodes.store.engine import RECORDS, Engine
-from nodes.store.keys import RECORD
+from nodes.store.keys import RECORD, database_range
 from nodes.store.store import Files, directory_in_use
 from quiesce import RID, Client
 from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing, Unavailable
@@ -206,7 +206,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     restored = directory_in_use(next(target.rglob("store")), Files())
     assert restored is not None
     engine = Engine(restored, read_only=True)
-    held = {RECORD.unpack(key)[1:]: value for key, value in engine.scan(RECORDS, b"", b"\xff" * 32)}
+    held = {RECORD.unpack(key)[1:]: value for key, value in engine.scan(RECORDS, *database_range(database_id))}
     assert len(held) == len(right)
     for rid, (_, body) in right.items():
         assert held[rid.cluster, rid.position].endswith(body)

@@ -18,7 +18,7 @@ from nodes.store import keys
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.store import directory_in_use
 from quiesce import RID, Client
-from quiesce.errors import ChecksumMismatch
+from quiesce.errors import ChecksumMismatch, HistoryConflict
 from quiesce.records import create, delete, update
 from quiesce.repository import open_repository
 from tests.mutants.mutant import Mutant
@@ -78,7 +78,8 @@ def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int
     assert answer.code == 0, answer.error
     store = directory_in_use(next(target.rglob("store")))
     assert store is not None
-    rows = Engine(store, read_only=True).scan(RECORDS, b"", keys.after(b""))
+    [database] = open_repository(cluster.repository).read_manifest(snapshot_id).databases
+    rows = Engine(store, read_only=True).scan(RECORDS, *keys.database_range(database.id))
     return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
 
 
@@ -138,6 +139,11 @@ def test_a_directory_that_was_rolled_back_gives_a_right_snapshot(tmp_path: Path)
             for number in range(10_000, 10_200):
                 add_people(client, number, 1)
             answer, job = backup(cluster)
+            if answer.code == HistoryConflict.exit_code:
+                # The id stays the same, so the old snapshot remains a possible base.
+                confirmed = quiesce("snapshots", "new-history", "--yes", "--coordinator", cluster.coordinator_address)
+                assert confirmed.code == 0, confirmed.error
+                answer, job = backup(cluster)
             assert answer.code == 0, answer.error
             assert job["reread_why"]
             assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
