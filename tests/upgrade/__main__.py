@@ -18,11 +18,11 @@ import tempfile
 import time
 from pathlib import Path
 
-from nodes.levels import FIRST_LEVEL, LEVEL
-from quiesce.errors import DamagedStore, NodeBelowLevel, QuiesceError
+from nodes.levels import LEVEL
+from quiesce.errors import NodeBelowLevel
 from tests.deaths.field import Field, Wrong
 from tests.scenarios.cluster import use_test_certificate
-from tests.upgrade.builds import Build, NoLastVersion, last_version, next_version, without_restart
+from tests.upgrade.builds import Build, NoLastVersion, last_version, next_version, recorded_versions, without_restart
 from tests.upgrade.replay import differences, made_logs
 
 SKIPPED = 77
@@ -39,6 +39,7 @@ class Upgrade:
         self._field = field
         self._rng = rng
         self._builds = dict.fromkeys(field.cluster.nodes, build)
+        self._cluster_ids: set[str] = set()
         cluster = field.cluster
         cluster.nodes = {node: build.daemon(daemon) for node, daemon in cluster.nodes.items()}
         for coordinator in cluster.coordinators:
@@ -46,11 +47,11 @@ class Upgrade:
             coordinator.arguments += ["--drill-directory", str(coordinator.log.with_suffix(".drills"))]
         cluster.coordinators = [build.daemon(daemon) for daemon in cluster.coordinators]
 
-    def to(self, build: Build, *, leave: int = 0) -> None:
-        """Exchange all nodes that have another version, except for `leave` of them."""
+    def to(self, build: Build) -> None:
+        """Exchange all nodes that have another version."""
         waiting = [node for node, present in self._builds.items() if present is not build]
         self._rng.shuffle(waiting)
-        for node in waiting[leave:]:
+        for node in waiting:
             self._exchange(node, build)
             self._check()
 
@@ -87,6 +88,9 @@ class Upgrade:
             raise Wrong(f"only nodes {list(job.confirmed_nodes)} have confirmed the backup")
         field.check_repository()
         field.check_writers()
+        self._cluster_ids |= {status.cluster_id for status in map(field.status, self._builds) if status is not None}
+        if len(self._cluster_ids) != 1:
+            raise Wrong(f"the id of the cluster has changed: {sorted(self._cluster_ids)}")
         versions = ", ".join(build.name for _, build in sorted(self._builds.items()))
         print(f"  {versions:<28} level {self.level()}, backup of node {job.node_id}, {_since(began)}", flush=True)
 
@@ -94,6 +98,11 @@ class Upgrade:
         """Return the level of the cluster."""
         with self._field.cluster.client() as client:
             return client.admin.members().level.level or 1
+
+    def hold_level(self, held: bool) -> None:
+        """Hold the level of the cluster, or let it rise."""
+        with self._field.cluster.client() as client:
+            client.admin.hold_level(held)
 
     def has(self, level: int) -> None:
         """Wait until the cluster has this level."""
@@ -112,16 +121,16 @@ class Upgrade:
                 raise Wrong(f"`quiesce {command}` of version {build.name} failed:\n{done.stdout}")
         print(f"  commands of version {build.name} succeed", flush=True)
 
-    def is_refused(self, build: Build, error: type[QuiesceError]) -> None:
+    def is_refused(self, build: Build) -> None:
         """Start a node with a version below the level of the cluster, and then with its own version again."""
         node = self._rng.choice(list(self._builds))
         own = self._builds[node]
         self._field.cluster.nodes[node].stop()
         older = build.daemon(self._field.cluster.nodes[node])
         older.start()
-        if (found := older.wait_for_failure()) is not error:
+        if (found := older.wait_for_failure()) is not NodeBelowLevel:
             raise Wrong(f"node {node} of version {build.name} ended with {found}:\n{older.tail()}")
-        print(f"  version {build.name} is refused with {error.__name__}", flush=True)
+        print(f"  version {build.name} is refused with NodeBelowLevel", flush=True)
         self._exchange(node, own)
         self._check()
 
@@ -130,7 +139,7 @@ def _since(began: float) -> str:
     return f"{time.monotonic() - began:.0f} s"
 
 
-def _run(directory: Path, last: Build, rng: random.Random) -> None:
+def _run(directory: Path, last: Build, last_level: int, rng: random.Random) -> None:
     this, following = Build("this"), next_version(directory / "next")
     field = Field(directory / "cluster", coordinators=2)
     # At first, all daemons run as after the installation of this version, before their restart.
@@ -138,28 +147,33 @@ def _run(directory: Path, last: Build, rng: random.Random) -> None:
     with field:
         try:
             print(f"from {last.name} to this version, back, and up again", flush=True)
+            upgrade.has(last_level)
+            upgrade.hold_level(True)
             upgrade.serves_clients_of(last)
             upgrade.coordinators_to(this)
-            # Version 0.1.0 cannot hold the level. It stays as long as one node has this version.
-            upgrade.to(this, leave=1)
-            upgrade.to(last)
             upgrade.to(this)
             upgrade.coordinators_to(last)
+            upgrade.to(last)
+            # These commands also read a snapshot that this version has made.
+            upgrade.serves_clients_of(last)
+            upgrade.to(this)
             upgrade.coordinators_to(this)
             upgrade.serves_clients_of(last)
+            upgrade.has(last_level)
+            upgrade.hold_level(False)
             upgrade.has(LEVEL)
-            upgrade.is_refused(last, DamagedStore)
+            upgrade.is_refused(last)
+            upgrade.serves_clients_of(this)
 
             print("from this version to the next one, back, and up again", flush=True)
-            with field.cluster.client() as client:
-                client.admin.hold_level(True)
-                upgrade.to(following)
-                upgrade.to(this)
-                upgrade.to(following)
-                upgrade.has(LEVEL)
-                client.admin.hold_level(False)
+            upgrade.hold_level(True)
+            upgrade.to(following)
+            upgrade.to(this)
+            upgrade.to(following)
+            upgrade.has(LEVEL)
+            upgrade.hold_level(False)
             upgrade.has(LEVEL + 1)
-            upgrade.is_refused(this, NodeBelowLevel)
+            upgrade.is_refused(this)
         except (Wrong, TimeoutError, AssertionError) as error:
             raise Wrong(f"{error}\n{field.last_words()}") from error
         writes = sum(len(writer.created) for writer in field.writers)
@@ -179,7 +193,8 @@ def main(arguments: list[str]) -> int:
         return SKIPPED
     began = time.monotonic()
     print(f"upgrade: seed {seed}", flush=True)
-    logs = made_logs(seed, FIRST_LEVEL)
+    _, last_level = recorded_versions()[last.name]
+    logs = made_logs(seed, last_level)
     if different := differences(logs, last, Build("this")):
         print(f"WRONG: the versions apply {len(different)} commands differently, such as\n{different[0]}")
         return 1
@@ -187,7 +202,7 @@ def main(arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="upgrade-") as directory:
         use_test_certificate(Path(directory) / "certificates")
         try:
-            _run(Path(directory), last, random.Random(seed))
+            _run(Path(directory), last, last_level, random.Random(seed))
         except Wrong as error:
             print(f"WRONG after {_since(began)}, seed {seed}: {error}", flush=True)
             return 1

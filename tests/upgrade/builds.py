@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.paths import ROOT
 from tests.scenarios.daemon import Daemon
 
-_RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)$", re.MULTILINE)
+_RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
 # Python runs this module at its start.
 _NEXT = """
 from nodes import levels
@@ -47,16 +47,19 @@ class Build:
         return Daemon(like.arguments, like.log, directory=self.directory, python=self.python, environment=environment)
 
 
+def recorded_versions() -> dict[str, tuple[str, int]]:
+    """Return the commit and the cluster level of each version in CHANGELOG.md, the latest first."""
+    rows = _RELEASED.findall((ROOT / "CHANGELOG.md").read_text())
+    return {version: (commit, int(level)) for version, commit, level in rows}
+
+
 def last_version() -> Build:
     """Build the last version of CHANGELOG.md beside this one, unless that was done earlier.
 
     Raises:
         NoLastVersion: the clone lacks its commit.
     """
-    released = _RELEASED.search((ROOT / "CHANGELOG.md").read_text())
-    if released is None:
-        raise NoLastVersion("CHANGELOG.md names no version with its commit")
-    version, commit = released.groups()
+    version, (commit, _) = next(iter(recorded_versions().items()))
     if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
         raise NoLastVersion(f"this clone lacks the commit of version {version}: git fetch --unshallow")
     directory = ROOT / "build" / version

@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
 from nodes.levels import needed_level
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, LogEntry, Outcome
 from tests.paths import ROOT
 from tests.unit.nodes.state.hostile_commands import COMMANDS
@@ -25,6 +26,7 @@ _TIMEOUT_S = 300
 def made_logs(seed: int, level: int) -> list[list[Command]]:
     """Return logs with random commands that the level allows. Most of them are valid, and some are odd."""
     logs: list[list[Command]] = []
+    raise_level = Command(raise_level=ClusterLevel(level=level, version="last"), level=level)
 
     @hypothesis.seed(seed)
     @settings(
@@ -33,7 +35,7 @@ def made_logs(seed: int, level: int) -> list[list[Command]]:
     )  # fmt: skip
     @hypothesis.given(st.lists(COMMANDS, min_size=10, max_size=20))
     def keep(sent: list[Command]) -> None:
-        logs.append([*prelude(), *(command for command in sent if needed_level(command) <= level)])
+        logs.append([raise_level, *prelude(), *(command for command in sent if needed_level(command) <= level)])
 
     keep()
     return logs

@@ -1,0 +1,35 @@
+"""Snapshots of every recorded version restore for ever. tests/upgrade/record.py has made the repositories."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.scenarios.cli import quiesce
+from tests.scenarios.cluster import Cluster
+from tests.upgrade.builds import recorded_versions
+from tests.upgrade.record import ARCHIVES, back_up, read_content
+
+
+@pytest.mark.parametrize("snapshot_number", [pytest.param(0, marks=pytest.mark.long), 1], ids=["full", "incremental"])
+@pytest.mark.parametrize("version", recorded_versions())
+def test_snapshot_restores_and_new_cluster_backs_up(
+    version: str, snapshot_number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    snapshot_id, expected = list(json.loads((tmp_path / "expected.json").read_text()).items())[snapshot_number]
+    monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
+    with Cluster(tmp_path, size=1, await_restore=True) as cluster:
+        cluster.wait_until_awaiting_restore()
+        coordinator = ("--coordinator", cluster.coordinator_address)
+        answer = quiesce("restore", snapshot_id, *coordinator, "--member", f"1={cluster.members[1]}")
+        assert answer.code == 0, answer.error
+        cluster.wait_until_serving()
+        with cluster.client() as client:
+            assert read_content(client) == expected
+        answer = quiesce("snapshots", "verify", back_up(cluster), *coordinator)
+        assert answer.code == 0, answer.error

@@ -1,0 +1,105 @@
+"""Records a small encrypted repository of one version. All later versions must restore it.
+
+Each version runs this file with its own code, in its own directory:
+
+    cd build/0.2.0 && PYTHONPATH=. .venv/bin/python ../../tests/upgrade/record.py
+
+The archive has the repository, its keys, and `expected.json`: what the running cluster answered at each snapshot.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from importlib.metadata import version
+from pathlib import Path
+
+from quiesce import Client, create
+from tests.scenarios.cluster import Cluster, use_test_certificate
+
+ARCHIVES = Path(__file__).resolve().parent / "repositories"
+_SCHEMA = (
+    "CREATE CLASS Person",
+    "CREATE PROPERTY Person.name STRING (COLLATE ci)",
+    "CREATE PROPERTY Person.city STRING",
+    "CREATE INDEX Person.name ON Person (name) UNIQUE",
+    "CREATE INDEX Person.city ON Person (city) NOTUNIQUE",
+    "CREATE CLASS Dropped",
+    "INSERT INTO Dropped SET name = 'gone'",
+    "INSERT INTO Person SET name = 'Größe', city = 'Köln'",
+    "INSERT INTO Person SET name = 'ΟΔΥΣΣΕΥΣ', city = 'Ιθάκη'",
+)
+# They change only the first of two pages. So the second snapshot needs a pack of the first one.
+_CHANGES = (
+    "UPDATE Person SET city = 'Bonn' WHERE name = 'person 3'",
+    "DELETE FROM Person WHERE name = 'person 4'",
+    "DROP CLASS Dropped",
+)
+_QUERIES = (
+    "SELECT city FROM Person WHERE name = 'GRÖßE'",
+    "SELECT city FROM Person WHERE name = 'ΟΔΥΣΣΕΥΣ'",
+    "SELECT city FROM Person WHERE name = 'PERSON 4'",
+    "SELECT name FROM Person WHERE city = 'Bonn'",
+)
+
+
+def read_content(client: Client) -> dict[str, object]:
+    """Return all records of a cluster, and the answers to queries that use its indexes."""
+    names = sorted(database.name for database in client.list_databases() if database.name != "system")
+    records = {
+        name: [
+            [str(record.rid), record.version, record.body.hex()]
+            for cluster in client.database(name).clusters
+            for record in client.scan(name, cluster=cluster.id)
+        ]
+        for name in names
+    }
+    answers = {query: [dict(row) for row in client.query("shop", query)] for query in _QUERIES}
+    return {"records": records, "answers": answers}
+
+
+def _run_command(*arguments: str | Path) -> None:
+    subprocess.run([sys.executable, "-m", "quiesce", *arguments], check=True, timeout=120)
+
+
+def back_up(cluster: Cluster) -> str:
+    """Make a backup, and return the id of its snapshot."""
+    with cluster.backups() as backups:
+        return [progress.job for progress in backups.create()][-1].snapshot_id
+
+
+def main() -> None:
+    """Fill a cluster, back it up twice, and write the archive."""
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch)
+        use_test_certificate(directory / "certificates")
+        cluster = Cluster(directory, size=1)
+        key, recovery_key = directory / "cluster.key", directory / "recovery.key"
+        _run_command("repository", "init", cluster.repository, "--key-file", key, "--recovery-key-file", recovery_key)
+        os.environ |= {"QUIESCE_KEY_FILE": str(key), "QUIESCE_CLUSTER": cluster.addresses}
+        expected = {}
+        with cluster, cluster.client() as client:
+            _run_command("import", "examples/all-types-3.2.34.json.gz", "--database", "types")
+            client.create_database("shop")
+            for statement in _SCHEMA:
+                client.command("shop", statement)
+            people = [{"name": f"person {number}", "city": "Ulm"} for number in range(1_100)]
+            client.write("shop", [create(person, class_name="Person") for person in people])
+            policy = ("nightly", "--cron", "30 2 29 2 *", "--coordinator", cluster.coordinator_address)
+            _run_command("policies", "create", *policy)
+            expected[back_up(cluster)] = read_content(client)
+            for statement in _CHANGES:
+                client.command("shop", statement)
+            expected[back_up(cluster)] = read_content(client)
+        (directory / "expected.json").write_text(json.dumps(expected))
+        with tarfile.open(ARCHIVES / f"{version('quiesce')}.tar.xz", "w:xz") as archive:
+            for name in (cluster.repository.name, key.name, recovery_key.name, "expected.json"):
+                archive.add(directory / name, name)
+
+
+if __name__ == "__main__":
+    main()
