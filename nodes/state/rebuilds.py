@@ -14,7 +14,7 @@ from nodes.state.working import PendingChanges, WorkingState
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS, Engine
 from nodes.store.index_entries import duplicate
-from nodes.store.later_letters import IndexRepair, awaits_rebuild, has_later_letters
+from nodes.store.later_letters import IndexRepair, awaits_rebuild, corrections, has_later_letters
 from nodes.store.schema import DatabaseSchema
 from quiesce.indexing import IndexPlan, is_updated, plan_index
 from quiesce.v1.peer_pb2 import BuildIndex, RebuildProgress
@@ -34,10 +34,7 @@ def corrected_entries(
     """Return the changes of entries that a write needs before it uses these keys with later letters."""
     if not awaits_rebuild(index, level, partial(pending.get, META)):
         return {}
-    repair = IndexRepair(schema, index, pending.record, partial(pending.get, INDEXES))
-    for key in index_keys:
-        repair.correct(key)
-    return repair.changes
+    return corrections(schema, index, pending.record, partial(pending.get, INDEXES), index_keys)
 
 
 def rebuild_step(working: WorkingState, request: BuildIndex) -> None:

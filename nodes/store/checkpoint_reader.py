@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
 from nodes.store import keys
-from nodes.store.engine import META, PAGES, RECORDS, Engine, translated
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, translated
 from nodes.store.metadata import read_state
 from quiesce._native import next_segment
 from quiesce.errors import DamagedStore
@@ -113,13 +114,15 @@ class SnapshotReader:
             return
         # These modules take as long to import as all others that a worker needs.
         from nodes.store.index_entries import irregular_owners
+        from nodes.store.later_letters import corrections
         from nodes.store.schema import DatabaseSchema
         from quiesce.indexing import plan_index
 
-        schema = DatabaseSchema(database)
+        schema, read = DatabaseSchema(database), self._engine.get
         for index in sorted(indexes, key=lambda index: index.id):
             plan, clusters = plan_index(database.id, index), schema.class_clusters(index.class_name)
-            owners = irregular_owners(self._engine, database.id, plan, clusters, on_read)
+            correct = partial(corrections, schema, plan, partial(read, RECORDS), partial(read, INDEXES))
+            owners = irregular_owners(self._engine, database.id, plan, clusters, on_read, correct)
             # Each page of records has its own owner pages, so that a change leaves the others as they are.
             pages = (
                 page

@@ -9,7 +9,7 @@ So they have the same result on replicas whose entries differ. See docs/decision
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from nodes.levels import UNICODE_LEVEL
 from nodes.store import keys
@@ -55,6 +55,17 @@ def possible_keys(index: IndexPlan, key: bytes) -> list[bytes]:
         parts.append(part)
         start = end
     return list(dict.fromkeys((key, b"".join(parts) + key[start:])))
+
+
+def corrections(
+    schema: DatabaseSchema, index: IndexPlan, read_record: Read, read_entry: Read, index_keys: Iterable[bytes]
+) -> dict[bytes, bytes | None]:
+    """Return the changes of entries after which each of these keys is free or has its true owner."""
+    repair = IndexRepair(schema, index, read_record, read_entry)
+    for key in index_keys:
+        if has_later_letters(index, key):
+            repair.correct(key)
+    return repair.changes
 
 
 class IndexRepair:

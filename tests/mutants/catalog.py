@@ -484,7 +484,7 @@ self._working.sessions._sessions = sessions._sessions
         "a-write-trusts-the-entries-of-another-python",
         breaks="a unique index accepts a key again before it is rebuilt",
         kill=_REBUILDS,
-        where="nodes.state.rebuilds:corrected_entries",
+        where="nodes.store.later_letters:corrections",
         changes={"repair.correct(key)": "pass"},
     ),
     Mutant(

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, event, settings
+from hypothesis import HealthCheck, Phase, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
@@ -75,6 +75,8 @@ SCHEMA_CHANGES = st.one_of(
 
 def without_log_index(database: db.Database) -> db.Database:
     database.ClearField("changed_at")
+    # A restored cluster checks its `ci` indexes when its level rises. They stay in use.
+    database.ClearField("rebuilds")
     for definition in database.classes:
         # NaN has many encodings, and equals none of them.
         definition.custom_fields["oversize"] = repr(definition.oversize)
@@ -256,5 +258,7 @@ TestOriginalAndRestored.settings = settings(
     max_examples=400 if EXHAUSTIVE else 12,
     stateful_step_count=50,
     deadline=None,
+    # Shrinking takes minutes.
+    phases=list(Phase) if EXHAUSTIVE else [Phase.reuse, Phase.generate],
     suppress_health_check=list(HealthCheck),
 )

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.store import CheckpointReader, keys
-from nodes.store.engine import INDEXES, RECORDS
+from nodes.store.engine import INDEXES, META, RECORDS
 from nodes.worker.walk import content_id_of
 from quiesce.cli.main import run
 from quiesce.errors import ExitCode, InvalidRequest
@@ -20,7 +20,7 @@ from quiesce.repository import Repository, SegmentReader, open_repository, stora
 from quiesce.snapshot import DATABASE_PAGE, Manifest
 from quiesce.snapshot.omissions import NEVER_INCLUDED
 from quiesce.v1 import database_pb2 as db
-from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from tests.unit.nodes.offline.restored import back_up, new_replica, restored_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, new_index
@@ -100,6 +100,22 @@ def test_dictionary_keys_keep_their_owners(people: Replica, repository: Reposito
     take_over_dictionary_keys(people)
     assert restored(people, repository).index("A.k") == people.index("A.k")
     verify_snapshot(repository, "s1")
+
+
+@pytest.mark.parametrize("people", [(2,)], indirect=True)
+def test_a_dictionary_key_that_awaits_its_rebuild_is_kept(people: Replica, repository: Repository) -> None:
+    fields = [db.IndexField(name="k", key_type="STRING", collate="ci")]
+    people.ok(alter(new_index("A", "k", kind="DICTIONARY", fields=fields)))
+    people.write(create("A", k="\ua7cb"))
+    expected = people.index("A.k")
+    # Version 0.2.0 on Python 3.14 has folded this letter.
+    engine = people.state.store.engine
+    [(key, rid)] = entries.content(people.state.store)[INDEXES]
+    batch = engine.new_batch()
+    engine.add_changes(batch, {INDEXES: {key: None, key.replace("\ua7cb".encode(), "\u0264".encode()): rid}})
+    engine.write(batch)
+    people.ok(command(raise_level=ClusterLevel(level=3, version="test")))
+    assert restored(people, repository).index("A.k") == expected
 
 
 def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repository: Repository) -> None:
@@ -228,11 +244,11 @@ def test_a_damaged_database_is_named_with_its_option(
 def test_a_database_that_reads_back_differently_is_named(
     people: Replica, repository: Repository, capsys: Capture
 ) -> None:
-    # A record beyond the next position, as in a snapshot with a page of another history.
+    # A record beyond the next position, as in an old snapshot with a page of another history.
     engine = people.state.store.engine
     people.write(create("A"))
     batch = engine.new_batch()
-    engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 9): keys.RECORD_HEADER.pack(1, 1) + body("A")}})
+    engine.add_changes(batch, {META: {keys.counters_key(1, 6): keys.COUNTERS_VALUE.pack(0, 1)}})
     engine.write(batch)
     three_databases(people, repository)
     assert run(restore_arguments(repository)) == ExitCode.DAMAGED
