@@ -36,7 +36,7 @@ def identity() -> list[str]:
 def has_leader() -> bool:
     """Return whether there is a cluster that could accept this node."""
     try:
-        with Client(FIRST, timeout_s=2) as client:
+        with Client(FIRST, timeout_s=5) as client:
             return client.admin.members().leader_id != 0
     except QuiesceError:
         return False

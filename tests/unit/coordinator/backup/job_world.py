@@ -262,7 +262,7 @@ class World:
             case e.TakeSnapshot(snapshot_id=snapshot_id):
                 for _ in range(self.random.randrange(5)):
                     self.later(self.random.randrange(4_000), lambda: self.tell(h.Progressed(ticket), generation))
-                taken = h.Taken(ticket, snapshot_id.encode())
+                taken = h.Taken(ticket, snapshot_id.encode(), content_id="c")
                 read_ms = self.random.randrange(8_000)
                 if self.random.random() < 0.8:
                     self.later(read_ms, lambda: self.tell(h.CheckpointRead(ticket), generation))

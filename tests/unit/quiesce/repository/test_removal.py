@@ -134,7 +134,8 @@ def is_slow(make_address: Addresses) -> bool:
 
 def race(make_address: Addresses, prepare: Begin, first: Start, second: Start) -> None:
     """Run two processes from where `prepare` leaves the world, in many orders."""
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        patch.delenv("QUIESCE_KEY_FILE", raising=False)
         lengths = [_alone(f"{directory}/{number}", prepare, start) for number, start in enumerate((first, second))]
     assert min(lengths) > 2
     orders = [
