@@ -28,12 +28,14 @@ from quiesce.errors import (
     SnapshotBeingRemoved,
     SnapshotExists,
     UnknownPolicy,
+    UnknownRepository,
     UnknownSnapshot,
 )
 from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.repository import Repository, open_repository
 from quiesce.repository.copying import copy_snapshot, open_copy_target
 from quiesce.repository.protection import Protection
+from quiesce.repository.removal import copy_pins
 from quiesce.text import amount
 from quiesce.throttle import Throttle
 
@@ -112,6 +114,11 @@ class Copier:
         """Check all policies now: a backup has succeeded."""
         self._awake.set()
 
+    def retry(self) -> None:
+        """End the pauses after failures: their cause may be gone."""
+        self._again_ms.clear()
+        self.wake()
+
     async def run(self, ready: asyncio.Event) -> None:
         """Copy what is missing, until cancelled."""
         await ready.wait()
@@ -130,7 +137,7 @@ class Copier:
         wait_ms, due = int(LOOK_S * 1000), list[tuple[int, str, str]]()
         for policy in [entry.value for entry in await self._policies.by_name()]:
             for repository in policy.spec.places[1:]:
-                if policy.paused or not policy.behind(repository):
+                if policy.paused or not (policy.behind(repository) or self._is_replaced(policy, repository)):
                     continue
                 pause_ms = self._again_ms.get((policy.spec.name, repository), 0) - self._clock()
                 if pause_ms > 0:
@@ -142,6 +149,13 @@ class Copier:
             if repository not in self._running:
                 self._running[repository] = asyncio.create_task(self._copy(name, repository))
         return wait_ms / 1000
+
+    def _is_replaced(self, policy: BackupPolicy, repository: str) -> bool:
+        """Return whether the cluster knows another repository under this name than the one that got the copies."""
+        try:
+            return policy.copy_state(repository).is_for_other(self._known.expected(self._locate(repository)).id)
+        except UnknownRepository:
+            return False
 
     async def _copy(self, name: str, repository: str) -> None:
         """Copy all missing snapshots of a policy to one repository, and store the result in the policy."""
@@ -205,6 +219,8 @@ class Copier:
         state = policy.copy_state(repository)
         source, target = self._locate(policy.spec.places[0]), self._locate(repository)
         source_protection, target_protection = await self._check_sites(source, target, first=not state.snapshot_id)
+        if state.is_for_other(target_protection.id):
+            state = CopyState(repository)
         await self._histories.check(target, self._threads)
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
         decisions = HistoryDecisions(abandoned_snapshots=(await self._histories.decisions()).abandoned_snapshots)
@@ -231,6 +247,7 @@ class Copier:
                     continue
                 else:
                     return snapshot_id, 0
+            copy_pins(here, there, self._clock())
             with contextlib.suppress(UnknownSnapshot):
                 return "", here.read_manifest(policy.last_snapshot_id).log_position.index
             return "", state.index
@@ -244,7 +261,9 @@ class Copier:
             stopped.set()
         for error in errors.values():
             raise error
-        done = CopyState(repository, policy.last_snapshot_id, last[1], last_success_ms=self._clock())
+        done = CopyState(
+            repository, policy.last_snapshot_id, last[1], self._clock(), repository_id=target_protection.id
+        )
         return done, count
 
 

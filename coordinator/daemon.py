@@ -191,6 +191,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             locate=place,
             rate_limit=config.copy_rate_limit,
         )
+        repositories.on_accepted = copier.retry
         missing = MissingSnapshots(client, known_repositories, clock_ms)
         jobs.on_ended.append(missing.wake)
 

@@ -26,6 +26,8 @@ Value = TypeVar("Value")
 TTL_MS = 10_000
 # Pause while the cluster does not answer or another coordinator is the leader.
 _LOOK_S = 1.0
+# A cluster without a majority must not keep a coordinator from stopping.
+_RELEASE_S = 3.0
 JOBS = "jobs"
 
 
@@ -170,12 +172,12 @@ class Leadership:
             return created
 
     async def give_back(self) -> None:
-        """Release the lease, so that another coordinator can lead at once."""
-        async with self._writing:
-            entry, leads = self._entry, self.leads
-            self._set(until=0)
-            if entry is not None and leads:
-                with contextlib.suppress(QuiesceError):
+        """Release the lease, so that another coordinator can lead at once. If that takes long, the lease expires."""
+        with contextlib.suppress(QuiesceError, TimeoutError):
+            async with asyncio.timeout(_RELEASE_S), self._writing:
+                entry, leads = self._entry, self.leads
+                self._set(until=0)
+                if entry is not None and leads:
                     await self._store.advance(entry, replace(entry.value, holder=""))
 
     async def _see_to_it(self) -> None:

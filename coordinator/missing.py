@@ -26,7 +26,7 @@ from quiesce.v1.snapshot_pb2 import SnapshotSummary
 
 log = structlog.get_logger("missing")
 
-# A look costs two listings.
+# A look costs two listings, and one request for each snapshot that was deleted since the last look.
 LOOK_S = 600.0
 # The newest snapshots of each repository are watched.
 KEPT = 2_000
@@ -90,7 +90,8 @@ class MissingSnapshots:
         def read(there: Repository) -> tuple[Protection, set[str], set[str]]:
             # Read the snapshots first, because a deletion writes its note before it removes the snapshot.
             snapshots = there.snapshot_ids()
-            return there.protection, snapshots, {about for _, about in notes.deletions(there.objects).names()}
+            gone = {*known.value.there, *known.value.missing} - snapshots if known else set()
+            return there.protection, snapshots, notes.deleted(there.objects, gone)
 
         # Read this first. If another coordinator stores snapshots meanwhile, the result of this look is refused.
         known = (await self._documents()).get(location)

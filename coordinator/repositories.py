@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shlex
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -25,7 +25,14 @@ from quiesce.errors import (
 )
 from quiesce.paths import DEFAULT_REPOSITORY, repository_place, shared_repository
 from quiesce.repository import Repository, VerifyStep, open_repository, verify_snapshot
-from quiesce.repository.protection import ANY_PROTECTION, Protection, check_protection, init_command, needs_encryption
+from quiesce.repository.protection import (
+    ANY_PROTECTION,
+    Protection,
+    check_protection,
+    init_command,
+    missing_repository,
+    needs_encryption,
+)
 from quiesce.repository.removal import held
 from quiesce.repository.summary import DrillRecord, put_drill, summarise, summarise_all
 from quiesce.snapshot import Manifest, decode_manifest
@@ -137,6 +144,8 @@ class Repositories:
         self._policies = policies
         # A configuration may have more repositories than there are threads.
         self._status_slots = asyncio.Semaphore(LIMIT // 2)
+        # Called after an administrator has accepted a repository.
+        self.on_accepted: Callable[[], None] = lambda: None
 
     async def check_writable(self, location: str, *, create: bool = True) -> None:
         """Check that a repository is the known one and is writable. The cluster remembers a new repository.
@@ -164,8 +173,11 @@ class Repositories:
         actual, created = await self._backup_threads.run(location, check)
         await self.known.remember(location, actual, replace=created)
 
-    async def status(self, name: str, location: str) -> snapshot_pb2.RepositoryStatus:
-        """Return the expected and the actual protection of a repository, and the error if it is refused."""
+    async def status(self, name: str, location: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
+        """Return the expected and the actual protection of a repository, and the error if it is refused.
+
+        `sources` are the repositories whose copies it gets. If it is missing, the remedy has their locks.
+        """
         expected = self.known.expected(location)
         status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
         try:
@@ -178,8 +190,10 @@ class Repositories:
             except RepositoryMissing:
                 if expected.id:
                     raise lost_repository(location, expected) from None
-                status.expected.encrypted |= needs_encryption(repository_place(location))
-                raise
+                place = repository_place(location)
+                status.expected.encrypted |= needs_encryption(place)
+                lock_days = max(self.known.expected(address).lock_days for address in (location, *sources))
+                raise missing_repository(place, expected._replace(lock_days=lock_days)) from None
             status.actual.CopyFrom(actual.to_message())
             check_protection(repository_place(location), actual, expected)
         except QuiesceError as error:
@@ -196,6 +210,7 @@ class Repositories:
         """
         await self._threads.run(location, lambda: _open(location, actual))
         await self.known.remember(location, actual, accept=True)
+        self.on_accepted()
 
     async def publish(
         self,
@@ -357,6 +372,8 @@ def lost_repository(location: str, expected: Protection) -> RepositoryMissing:
         f"repository, run `{init_command(repository_place(location), expected)}`, and then "
         f"`quiesce repository accept {shlex.quote(location)}`"
     )
+    if expected.id and expected.lock_days:
+        detail += ". Its locked snapshots can still be read with `--as-of` and a time before the loss"
     return RepositoryMissing(repository=location, detail=detail)
 
 

@@ -248,7 +248,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             pin(there, found, request.reason, by=by, now_ms=now_ms)
             return found
 
-        found = await self._threads.use(self._locate(request.repository), keep)
+        location = self._locate(request.repository)
+        found = await self._threads.use(location, keep)
+        await self._keeper.copy_pins(location)
         return snapshot_pb2.PinSnapshotResponse(snapshot_id=found)
 
     async def Unpin(
@@ -257,17 +259,21 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Remove the protection of a snapshot."""
         location = self._locate(request.repository)
         count = await self._threads.use(location, lambda there: unpin(there, named(request.snapshot_id)))
+        await self._keeper.copy_pins(location)
         return snapshot_pb2.UnpinSnapshotResponse(pins=count)
 
     async def ListRepositories(
         self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshot_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
-        await self._repositories.known.load()
+        known = self._repositories.known
+        await known.load()
         selected = self._locate(request.repository) if request.repository else None
-        configured = self._repositories.known.configured.items()
+        routes = await self._keeper.copy_routes()
         statuses = (
-            self._repositories.status(name, address) for name, address in configured if selected in (None, address)
+            self._repositories.status(name, address, [source for source, target in routes if target == address])
+            for name, address in known.configured.items()
+            if selected in (None, address)
         )
         listed, token = page(request, await asyncio.gather(*statuses), lambda status: status.name)
         return snapshot_pb2.ListRepositoriesResponse(repositories=listed, next_page_token=token)

@@ -20,11 +20,11 @@ from coordinator.repositories import RepositoryThreads
 from coordinator.retention.planning import Decision, Kept, plan
 from coordinator.schedule.policies import BackupPolicy, Rules, RunKind
 from coordinator.schedule.scheduler import PolicyStore, keep_looking
-from quiesce.errors import QuiesceError, RepositoryMissing, after_change
+from quiesce.errors import QuiesceError, RepositoryMissing, UnknownRepository, after_change
 from quiesce.paths import DEFAULT_REPOSITORY
 from quiesce.repository import Repository
 from quiesce.repository.garbage import Collected, collect
-from quiesce.repository.removal import Standing, keep_enough, pin_reasons, remove_snapshot, whole
+from quiesce.repository.removal import Standing, copy_pins, keep_enough, pin_reasons, remove_snapshot, whole
 from quiesce.repository.summary import verified_times
 from quiesce.snapshot import Manifest
 from quiesce.text import DAY_MS
@@ -143,6 +143,8 @@ def carry_out(
 LOOK_S = 60.0
 # A policy's history is short, so it lists this many removals. The log has all of them.
 _MAX_NOTED = 10
+# A second site that hangs must not make `quiesce snapshots pin` fail.
+_COPY_PINS_S = 3.0
 Result = TypeVar("Result")
 
 
@@ -279,6 +281,32 @@ class Keeper:
             return OtherSites({name or DEFAULT_REPOSITORY: policy.copy_state(name).index for name in targets})
         return OtherSites(pins=await self.threads.use(self._locate(first), lambda source: pin_reasons(source, now_ms)))
 
+    async def copy_pins(self, location: str) -> None:
+        """Copy the pins of a repository to the repositories with its copies, if they answer quickly.
+
+        Retention does the same before it deletes a copy, so a failure is only logged.
+        """
+        try:
+            async with asyncio.timeout(_COPY_PINS_S):
+                for target in sorted({target for source, target in await self.copy_routes() if source == location}):
+                    await self._copy_pins(location, target)
+        except (QuiesceError, TimeoutError) as error:
+            log.warning("pins are not copied yet", repository=location, error=repr(error))
+
+    async def _copy_pins(self, source: str, target: str) -> None:
+        now_ms, original = self._clock(), await self.threads.use(source, lambda repository: repository)
+        await self.threads.use(target, lambda repository: copy_pins(original, repository, now_ms))
+
+    async def copy_routes(self) -> set[tuple[str, str]]:
+        """Return the addresses (source, target) between which policies copy their snapshots."""
+        routes = set[tuple[str, str]]()
+        for entry in await self._policies.by_name():
+            first, *targets = entry.value.spec.places
+            for target in targets:
+                with contextlib.suppress(UnknownRepository):
+                    routes.add((self._locate(first), self._locate(target)))
+        return routes
+
     async def _calendar_ms(self) -> int:
         """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
         return min(await self._cluster_clock() or sys.maxsize, self._clock())
@@ -321,6 +349,8 @@ class Keeper:
         return applied
 
     async def _apply_at(self, location: str, policy: BackupPolicy, now_ms: int, applied: Applied) -> None:
+        if location != (first := self._locate(policy.spec.places[0])):
+            await self._copy_pins(first, location)
         decisions = await self._plan_at(location, policy, now_ms)
         applied.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]

@@ -263,6 +263,12 @@ class CopyState:
     # Failures since then.
     failures: int = 0
     last_error: str = ""
+    # The id of the repository that got the copies. Empty: unknown.
+    repository_id: str = ""
+
+    def is_for_other(self, repository_id: str) -> bool:
+        """Return whether the copies went to another repository than this one, which has none of them."""
+        return bool(self.repository_id and repository_id) and self.repository_id != repository_id
 
 
 @dataclass(frozen=True, slots=True)

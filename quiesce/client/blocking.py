@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from quiesce.client.admin import Admin, AuditLog, Users
@@ -32,11 +33,29 @@ Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
 
+class _ClientLoop(asyncio.SelectorEventLoop):
+    """An event loop that drops callbacks after it is closed.
+
+    All loops of a process share gRPC's queue of results. The result of a cancelled call can arrive after its client is
+    closed. The loop of another client then forwards it, and would log "Event loop is closed" with a traceback.
+    """
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        try:
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        except RuntimeError:
+            if not self.is_closed():
+                raise
+            return asyncio.Handle(callback, args, self, context)
+
+
 class LoopThread:
     """An event loop in a daemon thread."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = _ClientLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="quiesce-client", daemon=True)
         self._thread.start()
 

@@ -24,7 +24,7 @@ from obstore.store import S3Store
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.failpoints import reach
 from quiesce.paths import Bucket
-from quiesce.repository.storage import FORMAT, KEYS, LISTED_OBJECTS, PACKS, ObjectInfo, is_name
+from quiesce.repository.storage import FORMAT, KEYS, LISTED_OBJECTS, NO_FORMAT, PACKS, ObjectInfo, is_name
 from quiesce.snapshot.containers import SEALED_BYTES
 
 if TYPE_CHECKING:
@@ -187,7 +187,7 @@ class BucketStore:
         """Check that there are no other objects below the prefix. Raises RepositoryUnusable otherwise."""
         found = self._list("", 1_000)
         if any(one.name not in (FORMAT, _PROBE) and not one.name.startswith(f"{KEYS}/") for one in found):
-            raise RepositoryUnusable(repository=self.location, detail="it holds other objects and is not a repository")
+            raise RepositoryUnusable(repository=self.location, detail=f"it holds other objects {NO_FORMAT}")
 
     def check_writable(self) -> None:
         """Write an object and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""

@@ -174,6 +174,19 @@ def deletions(objects: ObjectStore) -> Notes[Removal]:
     return Notes(objects, Removal, storage.DELETIONS)
 
 
+def deleted(objects: ObjectStore, snapshot_ids: Collection[str]) -> set[str]:
+    """Return which of these snapshots Quiesce has deleted.
+
+    The notes are read, because encryption does not keep an attacker from creating an object with the right name.
+    """
+    notes, confirmed = deletions(objects), set[str]()
+    for name, snapshot_id in notes.names():
+        with contextlib.suppress(DamagedObject):
+            if snapshot_id in snapshot_ids and notes.read(name) is not None:
+                confirmed.add(snapshot_id)
+    return confirmed
+
+
 def sweeps(objects: ObjectStore) -> Notes[Sweep]:
     """Return the notes about objects that are about to be removed."""
     return Notes(objects, Sweep, storage.SWEEPS)

@@ -101,6 +101,17 @@ def check_creatable(place: Path | Bucket, minimum: Protection) -> None:
     raise RepositoryMissing(repository=place, detail=f"{reason} `{init_command(place, minimum)}`")
 
 
+def missing_repository(place: Path | Bucket, minimum: Protection) -> RepositoryMissing:
+    """Return the error for an address without a repository. Its remedy has the protection that is known."""
+    detail = (
+        "there is no repository there. If it already had snapshots, mount its file system first, or correct "
+        f"the address. Otherwise create it with `{init_command(place, minimum)}`"
+    )
+    if isinstance(place, Bucket) and not minimum.lock_days and not minimum.id:
+        detail += ". Add `--lock-days` if it had locks, or gets copies of locked snapshots"
+    return RepositoryMissing(repository=place, detail=detail)
+
+
 def init_command(place: Path | Bucket, minimum: Protection) -> str:
     """Return the command that creates a repository with this encryption and, in a bucket, with these locks."""
     words = ["quiesce", "repository", "init", _present(place)]

@@ -166,6 +166,25 @@ def unpin(repository: Repository, snapshot_id: str) -> int:
     return len(gone)
 
 
+def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
+    """Give the copies in `target` the pins that users have set in `source`, and remove those that users have removed.
+
+    A copy keeps its pins if its original has disappeared, because it may be the last one.
+    """
+    by = f"repository {source.id}"
+    # Read the target first. Then a pin that another process copies at this moment is not taken for a removed one.
+    copied = [noted for noted in live_pins(target, now_ms) if noted.value.by == by]
+    reasons = {noted.subject: noted.value.reason for noted in live_pins(source, now_ms) if noted.value.until_ms is None}
+    for snapshot_id in reasons.keys() - {noted.subject for noted in copied}:
+        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
+            pin(target, snapshot_id, reasons[snapshot_id], by=by, now_ms=now_ms)
+    for noted in copied:
+        if noted.subject not in reasons and (
+            exists(source, noted.subject) or notes.deleted(source.objects, {noted.subject})
+        ):
+            notes.pins(target.objects).remove(noted.name)
+
+
 def _until(repository: Repository, name: str) -> int | None:
     try:
         found = notes.pins(repository.objects).read(name)

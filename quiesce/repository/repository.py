@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
-    RepositoryMissing,
     RepositoryUnusable,
     SnapshotExists,
     SnapshotObjectGone,
@@ -28,7 +27,13 @@ from quiesce.errors import (
 )
 from quiesce.paths import Bucket, repository_place
 from quiesce.repository import notes, storage
-from quiesce.repository.protection import ANY_PROTECTION, Protection, check_creatable, check_protection, init_command
+from quiesce.repository.protection import (
+    ANY_PROTECTION,
+    Protection,
+    check_creatable,
+    check_protection,
+    missing_repository,
+)
 from quiesce.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
 from quiesce.snapshot.containers import MalformedObject, PackEntry, digest, pack_index, seal, unseal
 from quiesce.snapshot.history import find_latest, select_cluster
@@ -106,11 +111,7 @@ def open_repository(
     except FileNotFoundError:
         if not create or expected.id:
             # If a mount is missing, a backup would create an empty repository on the wrong disk.
-            detail = (
-                "there is no repository there. If it already had snapshots, mount its file system first, or correct "
-                f"the address. Otherwise create it with `{init_command(place, expected)}`"
-            )
-            raise RepositoryMissing(repository=objects.location, detail=detail) from None
+            raise missing_repository(place, expected) from None
         check_creatable(place, expected)
         if expected.lock_days:
             check_lockable(place)

@@ -100,6 +100,11 @@ class ObjectStore(Protocol):
         """Remove what this process is writing. Call this before the process ends in the middle of a write."""
 
 
+# The end of the error for an address that is neither empty nor a repository.
+NO_FORMAT = (
+    "and is not a repository. If a repository has lost its `format.json`, put your copy of it back. "
+    "A new repository needs an empty address"
+)
 _PART = ".part"
 # Longer than the upload of one object, and than the difference between the clocks of machines that share a file system.
 PART_GRACE_S = 24 * 3600.0
@@ -251,7 +256,7 @@ class DirectoryStore:
             raise self._unusable(error, "reading it") from error
         # Another process may be creating the repository at this moment. It writes the format file first.
         if names - _FOREIGN_BUT_HARMLESS - {FORMAT, KEYS} and not (self.root / FORMAT).exists():
-            raise RepositoryUnusable(repository=self.location, detail="it holds other files and is not a repository")
+            raise RepositoryUnusable(repository=self.location, detail=f"it holds other files {NO_FORMAT}")
 
     def check_writable(self) -> None:
         """Write a file of PROBE_BYTES and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""

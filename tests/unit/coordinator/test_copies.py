@@ -23,7 +23,7 @@ from coordinator.schedule.scheduler import PolicyStore
 from quiesce.errors import DamagedObject
 from quiesce.repository import Repository, open_repository
 from quiesce.repository.keys import create_repository, generate_key
-from quiesce.repository.removal import remove_snapshot
+from quiesce.repository.removal import pin, pin_reasons, remove_snapshot
 from quiesce.snapshot import Manifest, ManifestPosition, decode_manifest
 from tests.unit.coordinator.fakes import FakeCluster, draft, make_histories
 from tests.waiting import until
@@ -151,6 +151,28 @@ async def test_a_file_system_that_is_not_mounted_gets_no_copies(site: Site) -> N
     await asyncio.gather(*site.copier._running.values())
     assert "mount it" in (await site.policy()).copy_state("offsite").last_error
     assert list(site.there.iterdir()) == []
+
+
+async def test_an_accepted_new_target_gets_all_snapshots_at_once(site: Site) -> None:
+    snapshot_ids = [await site.backup(index) for index in (10, 20)]
+    await site.copy()
+    pin(open_repository(str(site.here)), snapshot_ids[0], "legal hold", by="ann", now_ms=START)
+    shutil.rmtree(site.there)
+    await site.known.remember(str(site.there), open_repository(str(site.there), create=True).protection, accept=True)
+    assert await site.copy() == sorted(snapshot_ids)
+    assert list(pin_reasons(open_repository(str(site.there)), START)) == snapshot_ids[:1]
+    await site.copier.look()
+    assert not site.copier._running
+
+
+async def test_a_retry_ends_the_pause_after_a_failure(site: Site) -> None:
+    snapshot_id = await site.backup(10)
+    site.there.write_text("not a directory")
+    await site.copier.look()
+    await asyncio.gather(*site.copier._running.values())
+    site.there.unlink()
+    site.copier.retry()
+    assert await site.copy() == [snapshot_id]
 
 
 async def test_encrypted_snapshots_need_an_encrypted_copy(

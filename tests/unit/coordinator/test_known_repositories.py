@@ -77,6 +77,15 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     await running.check_writable(location)
 
 
+@pytest.mark.xdist_group("s3")
+async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(cluster: FakeCluster, s3: S3Server) -> None:
+    source, target = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))
+    create_repository(source, {}, 1, lock_days=3)
+    repositories = start(cluster, source)
+    await repositories.check_writable(source)
+    assert "--lock-days 3`" in (await repositories.status("offsite", target, [source])).error_fields["detail"]
+
+
 async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
     cluster: FakeCluster, location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,17 @@ class Candidates:
 
 
 @in_virtual_time
+async def test_a_cluster_that_hangs_does_not_delay_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    candidates = Candidates()
+    leader = candidates.start("one")
+    await asyncio.wait_for(leader.gained.wait(), 5)
+    monkeypatch.setattr(candidates.cluster, "write", lambda *_, **__: asyncio.Event().wait())
+    await asyncio.wait_for(leader.give_back(), 5)
+    assert not leader.leads
+    await candidates.kill("one")
+
+
+@in_virtual_time
 async def test_one_leads_until_it_dies_and_then_the_other() -> None:
     candidates = Candidates()
     one = candidates.start("one")

@@ -71,3 +71,13 @@ def test_a_snapshot_that_nobody_deleted_is_reported_until_it_is_back_or_given_up
         assert reported() == []
 
     asyncio.run(check())
+
+
+async def test_a_forged_note_does_not_hide_a_disappearance(place: str) -> None:
+    cluster, objects = FakeCluster(), open_repository(place).objects
+    watch = MissingSnapshots(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    await watch.look(place)
+    objects.delete(storage.manifest("s4"))
+    objects.put_new(f"{storage.DELETIONS}/s4.0123456789abcdef.json", b"forged")
+    await watch.look(place)
+    assert await watch.refresh() == {"default": 1}

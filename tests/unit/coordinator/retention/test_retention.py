@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import datetime
@@ -27,7 +28,7 @@ from quiesce.client import Retention, Snapshots
 from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.repository import Repository, open_repository
-from quiesce.repository.removal import held
+from quiesce.repository.removal import held, pin
 from quiesce.rpc import open_server
 from quiesce.snapshot import ManifestPosition, decode_manifest
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
@@ -211,6 +212,28 @@ async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, Retention], 
     await coordinator.snapshots.unpin("s0")
     await client.apply("nightly")
     assert open_repository(offsite).snapshot_ids() == {"s2"}
+
+
+@pytest.mark.parametrize("is_pinned_directly", [False, True])
+async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
+    running: tuple[Coordinator, Retention], tmp_path: Path, is_pinned_directly: bool
+) -> None:
+    coordinator, client = running
+    offsite = await add_second_site(coordinator, tmp_path)
+    coordinator.snapshot("s2", START + 2 * HOUR, repository=offsite)
+    if is_pinned_directly:
+        pin(open_repository(coordinator.repository), "s0", "legal hold", by="ann", now_ms=START)
+        await client.apply("nightly")
+    else:
+        await coordinator.snapshots.pin("s0", "legal hold")
+    shutil.rmtree(coordinator.repository)
+    open_repository(coordinator.repository, create=True)
+    await client.apply("nightly")
+    assert open_repository(offsite).snapshot_ids() == {"s0", "s2"}
+    with pytest.raises(errors.SnapshotPinned, match="legal hold"):
+        await coordinator.snapshots.delete("s0", repository=offsite)
+    assert await coordinator.snapshots.unpin("s0", repository=offsite) == 1
+    assert (await client.apply("nightly")).removed == ["s0"]
 
 
 async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple[Coordinator, Retention]) -> None:

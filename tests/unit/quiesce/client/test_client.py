@@ -621,3 +621,10 @@ async def test_writes_beyond_the_window_of_the_session_follow_even_if_some_are_c
         answers = await asyncio.gather(*pending, return_exceptions=True)
     assert all(isinstance(answer, asyncio.CancelledError | Written) for answer in answers)
     assert sum(isinstance(answer, Written) for answer in answers) >= 45
+
+
+def test_a_closed_client_drops_the_late_result_of_a_cancelled_call() -> None:
+    thread, results = LoopThread(), list[str]()
+    thread.close()
+    thread._loop.call_soon_threadsafe(results.append, "late")
+    assert not results
