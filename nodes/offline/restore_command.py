@@ -22,7 +22,7 @@ from quiesce.cli.options import (
 )
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.texts import show_restore, summary_protection
-from quiesce.errors import InvalidConfiguration, InvalidRequest
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, InvalidRequest, Unavailable
 from quiesce.facts import protection_facts
 from quiesce.paths import past_repository
 from quiesce.snapshot import Manifest, decode_manifest
@@ -31,6 +31,11 @@ from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.snapshot.omissions import NEVER_INCLUDED, omissions
 from quiesce.text import amount, one_line, protection_text
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress
+
+_NO_USERS = (
+    "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
+    "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
+)
 
 
 @click.command()
@@ -211,7 +216,11 @@ def _restore_there(
     latest: dict[int, RestoreProgress] = {}
     with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots, ExitStack() as stack:
         bars = StagedProgress(output, stack)
-        details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
+        try:
+            details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
+        except (DeadlineExceeded, Unavailable):
+            output.message(_NO_USERS)
+            raise
         found, manifest = details.summary, decode_manifest(details.manifest)
         policies, requested = manifest.policies, exclusions if exclusions.ByteSize() else None
         for progress in snapshots.restore(found.id, members, repository=repository, exclusions=requested):

@@ -155,6 +155,8 @@ class Survivor:
     term: int
     # The entries after `applied`, in order.
     entries: Sequence[CommittedEntry]
+    # A backup has found that its records differ from those of the majority.
+    diverged: bool
 
     @property
     def others(self) -> Mapping[int, str]:
@@ -184,11 +186,11 @@ def read_survivor(directory: Path) -> Survivor:
     identity = identity_of(directory)
     data = DataDirectory(directory)
     store = directory_in_use(data.store)
-    stored, members = (0, 0), dict(identity.members)
+    stored, members, diverged = (0, 0), dict(identity.members), False
     if store is not None and store.exists():
         # If a crash has cut off the end of the store's write-ahead log, the Raft log still has those entries.
         with CheckpointReader(store, whole=False) as reader:
-            stored = reader.applied
+            stored, diverged = reader.applied, reader.has_diverged(identity.node_id)
             if reader.membership is not None:
                 members = {node.node_id: node.address for node in reader.membership.nodes}
     else:
@@ -209,6 +211,7 @@ def read_survivor(directory: Path) -> Survivor:
         applied=applied,
         term=max(hard.term, recovered.last.term),
         entries=entries,
+        diverged=diverged,
     )
 
 

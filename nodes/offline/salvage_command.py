@@ -18,6 +18,11 @@ if TYPE_CHECKING:
     from nodes.offline.salvage import SalvageReport, Survivor
     from quiesce.v1.node_pb2 import NodeStatus
 
+_DIVERGED = (
+    "\nWarning: this node has diverged. A backup found that its records differ from those of the majority. A new "
+    "cluster would serve these wrong records. Salvage another node, or restore the last snapshot."
+)
+
 
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
@@ -115,6 +120,7 @@ def _facts(survivor: Survivor) -> dict[str, Any]:
         "applied_index": survivor.applied,
         "uncertain_entries": last.index - survivor.committed,
         "uncertain_commands": survivor.uncertain_commands,
+        "diverged": survivor.diverged,
     }
 
 
@@ -127,7 +133,7 @@ def _what_it_holds(survivor: Survivor, directory: Path) -> str:
         f"Committed at least up to index {survivor.committed}. After it, the log has "
         f"{amount(survivor.uncertain_commands, 'commands')} in {amount(last.index - survivor.committed, 'entries')}. "
         "It is unknown whether a majority had them."
-        f"{removed}"
+        f"{removed}{_DIVERGED if survivor.diverged else ''}"
     )
 
 
@@ -168,6 +174,7 @@ def _report(output: Output, survivor: Survivor, report: SalvageReport, path: Pat
     }
     text = (
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
-        f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}"
+        f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
+        "If the cluster uses TLS, add --certificates with the certificate directory of this node."
     )
     output.result(facts, text)

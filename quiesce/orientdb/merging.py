@@ -243,6 +243,8 @@ class DatabaseMerge:
         Record clusters that only dangling links name are created as placeholders. They reserve an id, and are dropped
         at the end.
         """
+        # An earlier call may have named record clusters whose records were all skipped since.
+        self._names, self._placeholders = {}, []
         taken = {lower_case(one.name) for one in self._target.clusters}
         clusters = []
 

@@ -85,6 +85,11 @@ def add(output: Output, name: str, cluster: str, coordinator: str, ca: Path | No
         text += " It is the current context."
     if ca is not None and not token:
         output.message("To get a token, log in: quiesce login USER")
+    elif token and not cluster_id:
+        output.message(
+            "The cluster does not answer, or refuses the token. After a restore or a new installation, create the "
+            "users again, and log in: quiesce login USER"
+        )
     elif not cluster_id:
         output.message("The cluster does not answer now. Check the addresses.")
     output.result({"name": name, "current": found.current == name, "cluster_id": cluster_id}, text)

@@ -412,3 +412,12 @@ def test_no_snapshot_is_half_believed(tmp_path: Path) -> None:
     pack.unlink()
     with pytest.raises(DamagedObject, match="it is missing"):
         loaded(tmp_path)
+
+
+def test_restore_without_an_answer_names_the_certificates(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A coordinator that has lost its cluster cannot check the token of a user."""
+    monkeypatch.setattr("nodes.offline.restore_command.TIMEOUT_S", 0.2)
+    assert run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"]) == Unavailable.exit_code
+    assert "QUIESCE_CERTIFICATES" in capsys.readouterr().err

@@ -14,8 +14,9 @@ from nodes.offline.salvage_command import salvage
 from quiesce.cli.output import Output
 from quiesce.errors import ClusterAlive, ConfirmationRequired, DirectoryInUse, FileUnusable, Unavailable
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from tests.unit.nodes.offline.directories import lost_node, tree
-from tests.unit.nodes.state.entries import new_database
+from tests.unit.nodes.state.entries import adopt, command, new_database
 
 
 @pytest.fixture
@@ -133,3 +134,13 @@ def test_a_directory_is_not_salvaged_into_itself(old: Path) -> None:
     before = tree(old)
     assert isinstance(run(old, "--data", old, "--yes").exception, DirectoryInUse)
     assert tree(old) == before
+
+
+@pytest.mark.parametrize(("diverged_node", "warns"), [(1, True), (2, False)])
+def test_salvage_warns_about_a_diverged_node(tmp_path: Path, diverged_node: int, warns: bool) -> None:
+    verdict = command(record_verification=RecordVerificationRequest(index=1, diverged_nodes=[diverged_node]))
+    old = lost_node(tmp_path / "old", [adopt(1, 2, 3)], [verdict], committed=2, applied=2)
+    assert json.loads(run(old, "--dry-run", json_lines=True).output)["diverged"] is warns
+    unconfirmed = run(old, "--data", tmp_path / "new")
+    assert isinstance(unconfirmed.exception, ConfirmationRequired)
+    assert ("this node has diverged" in unconfirmed.output) is warns

@@ -276,3 +276,15 @@ def test_a_wrong_address_is_not_stored(file: Path) -> None:
     assert main.run(["context", "add", "prod", "--cluster", "p:1"]) == 2
     assert main.run(["context", "add", "", *PROD]) == 2
     assert not file.exists()
+
+
+def test_a_context_with_an_old_token_names_the_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A restored cluster refuses the token, so it does not tell its id. The addresses are right."""
+    monkeypatch.setattr(tls, "_own", None)
+    monkeypatch.setattr(tls, "_contexts", True)
+    ca = str(create_authority(tmp_path))
+    write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", "old", ca, "of the old cluster")}))
+    assert main.run(["context", "add", "shop"]) == 0
+    assert "quiesce login USER" in capsys.readouterr().err

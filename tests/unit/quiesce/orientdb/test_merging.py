@@ -311,3 +311,14 @@ async def test_partial_exports_add_up_to_the_database(cluster: ClusterInMemory, 
     owners = {number: one.name for one in stored.definition.classes for number in one.cluster_ids}
     assert report.records == 2
     assert sorted(owners[number] for number, _ in stored.records) == ["A", "B"]
+
+
+async def test_all_records_of_a_record_cluster_are_skipped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write(tmp_path / "x.json", record(14, 0, code="one"), record(15, 3, code="new", next="#14:0"))
+    report = await import_export(cluster, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
+    assert (report.skipped, report.dangling) == (1, 1)
+    stored = cluster.databases["x"]
+    assert {rid: one.body for rid, one in stored.records.items() if rid[0] > 15} == {
+        (16, 3): b'{"@class":"A","code":"new","next":"#17:0","@fieldTypes":"next=x"}'
+    }
+    assert [(one.id, one.importing) for one in stored.definition.clusters if one.id > 15] == [(16, False)]
