@@ -41,6 +41,8 @@ SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_n
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
 MAX_REASON = 1_000
 Context = grpc.aio.ServicerContext[Any, Any]
+# An answer names at most this many other clusters, and as many of their policies.
+NAMED_OTHERS = 100
 
 
 class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
@@ -292,9 +294,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 def _other_snapshots(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:
     return snapshot_pb2.OtherSnapshots(
         count=len(manifests),
-        cluster_ids=sorted({manifest.cluster_id for manifest in manifests}),
+        cluster_ids=sorted({manifest.cluster_id for manifest in manifests})[:NAMED_OTHERS],
         newest_snapshot_id=manifests[-1].snapshot_id if manifests else "",
-        policies=sorted({manifest.policy for manifest in manifests} - {""}),
+        policies=sorted({manifest.policy for manifest in manifests} - {""})[:NAMED_OTHERS],
     )
 
 

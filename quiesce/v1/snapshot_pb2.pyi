@@ -508,10 +508,12 @@ class OtherSnapshots(_message.Message):
     count: _builtins.int
     newest_snapshot_id: _builtins.str
     @_builtins.property
-    def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 100."""
+
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The policies that made them."""
+        """The policies that made them, at most 100."""
 
     def __init__(
         self,

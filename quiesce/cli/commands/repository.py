@@ -274,7 +274,7 @@ def copy(
 @coordinator_option
 @pass_output
 def accept(output: Output, repository: str, coordinator: str) -> None:
-    """Let the cluster use a repository whose id, encryption or locks have changed.
+    """Accept a changed id, encryption or lock of a repository.
 
     $ quiesce repository accept default
 

@@ -17,7 +17,7 @@ from quiesce.v1.node_pb2 import DrainRequest, RestoreProgress, RestoreStep
 
 DURATIONS = {
     "budget_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms", "latency_budget_ms", "lease_ms",
-    "over_budget_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms", "within_ms",
+    "over_budget_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms", "wait_ms", "within_ms",
 }  # fmt: skip
 
 

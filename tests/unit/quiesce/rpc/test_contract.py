@@ -18,12 +18,14 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 import quiesce.v1
 from coordinator.backup import pacing, transitions
 from coordinator.schedule import policies, service
+from coordinator.snapshots import NAMED_OTHERS
 from coordinator.transfer.service import _CHUNK_BYTES
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_BYTES, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
 from quiesce.rpc import error_of, open_channel, open_server
 from quiesce.rpc.access import ROLES
+from quiesce.snapshot.manifest import MAX_ANCESTORS
 from quiesce.v1.database_pb2 import GetDatabaseRequest
 
 MODULES = [module.name for module in pkgutil.iter_modules(quiesce.v1.__path__) if module.name.endswith("_pb2")]
@@ -51,6 +53,7 @@ LIMITS = {
     "Database.clusters": 0,
     "Database.indexes": 0,
     "Database.preserved": 0,
+    "Database.rebuilds": 0,  # A new database has none.
     "DrillReport.parts": 10,
     "ExportResponse.data": _CHUNK_BYTES,
     "ExportResponse.report": _CHUNK_BYTES,
@@ -62,12 +65,15 @@ LIMITS = {
     "LatencyHistogram.calls": 400,
     "LatencyHistogram.upper_us": 400,
     "ListNextRunsResponse.runs": service.MAX_RUNS,
+    "MemberList.ancestors": MAX_ANCESTORS,
     "MemberList.members": NODES,
     "MemberList.removed_node_ids": 10_000,
     "NodeStatus.checkpoints": 10,
     "NodeStatus.diverged_nodes": NODES,
     "NodeStatus.history": 64,
     "NodeStatus.members": NODES,
+    "OtherSnapshots.cluster_ids": NAMED_OTHERS,
+    "OtherSnapshots.policies": NAMED_OTHERS,
     "Policy.copies": 8,
     "Policy.events": policies.EVENT_LIMIT,
     "PolicySpec.databases": 50,

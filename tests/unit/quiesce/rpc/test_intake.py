@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container, Mapping
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -24,6 +25,7 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
 from quiesce.rpc import Server, access, error_of, intake, open_channel, open_server, tls
 from quiesce.rpc.access import Caller
+from quiesce.rpc.measurements import given_up_as
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
 from tests.virtual_time import in_virtual_time
@@ -133,6 +135,12 @@ class Anything(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(refuse)
 
 
+@pytest.mark.parametrize(("remaining_s", "code"), [(0, "DEADLINE_EXCEEDED"), (5, "CANCELLED"), (None, "CANCELLED")])
+def test_cancelled_call_is_counted_by_its_remaining_time(remaining_s: float | None, code: str) -> None:
+    context: Any = SimpleNamespace(time_remaining=lambda: remaining_s)
+    assert given_up_as(context) == code
+
+
 async def test_calls_are_counted_by_method_and_result() -> None:
     async with Served() as served:
         await served.stub.Get(get())
@@ -151,7 +159,11 @@ async def test_calls_are_counted_by_method_and_result() -> None:
         await until(lambda: sum(dict(served.server.requests)["Records/Get"].codes.values()) == 4)
         counts = dict(served.server.requests)
     assert counts.keys() == {"Records/Get", "Records/Scan"}
-    assert counts["Records/Get"].codes == {"OK": 1, "UNAVAILABLE": 1, "DEADLINE_EXCEEDED": 1, "CANCELLED": 1}
+    # A client cancels its call at its deadline. The server may receive that before its own deadline has passed.
+    assert counts["Records/Get"].codes in (
+        {"OK": 1, "UNAVAILABLE": 1, "DEADLINE_EXCEEDED": 1, "CANCELLED": 1},
+        {"OK": 1, "UNAVAILABLE": 1, "CANCELLED": 2},
+    )
     assert sum(counts["Records/Get"].buckets) == 4
     assert counts["Records/Get"].seconds > 0
 
