@@ -156,7 +156,9 @@ def load_store(
             used_ids = {database.id for database in manifest.databases}
             load_system_database(loader, manifest, min(set(range(1, len(used_ids) + 2)) - used_ids))
         load.indexed(0)
-        load.indexed(loader.finish(index, term, load.indexed, load.key_owners))
+        entries = loader.finish(index, term, load.indexed, load.key_owners)
+        # The report is about the snapshot's databases. Each document of `system` has one entry.
+        load.indexed(entries - len(manifest.policies or ()) - len(manifest.repositories or ()))
     except BaseException as error:
         # RocksDB releases its files only after the last reference to the loader. The frames of the traceback hold such
         # references.
