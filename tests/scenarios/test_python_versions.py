@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import itertools
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from nodes.levels import LEVEL
 from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
@@ -27,6 +27,7 @@ EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
 # Python runs this at its start. The node then has the level and the keys of version 0.2.0 on Python 3.14.
 OLD_NODE = f"""
 from nodes import levels
+from nodes.levels import LEVEL
 from quiesce import indexing
 
 levels.LEVEL = 2
@@ -134,7 +135,7 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
 def test_python_3_11_and_3_14_apply_logs_alike() -> None:
     """Outcomes, with the texts of errors, and all keys of the store are equal."""
     texts = [CAPITAL, SMALL, EMOJI, f"AΣ{CAPITAL}", f"#{DIGIT}:1", "#٣:1", DIGIT, f"202{DIGIT}-01-01", "AAAA=", "\x85"]
-    logs = made_logs(1, sys.maxsize)
+    logs = made_logs(1, LEVEL)
     for kind in ("STRING", "LINK", "BINARY", "DATE", "DECIMAL"):
         index = entries.new_index("U", "a", fields=[IndexField(name="a", key_type=kind, collate="ci")])
         properties = [{"name": "b", "type": kind}, {"name": "c", "type": "DATE", "max": "2000-01-01"}]
