@@ -34,19 +34,23 @@ CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_refused_retry_leaves_the_outcome_unknown(cluster: FakeCluster, change: str) -> None:
+async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
     method, make_change = CHANGES[change]
-    leader = cluster.nodes[0]
     # The log answers a retry of a write with its stored outcome, and never with another one of these errors.
     for kind in (kind for kind in FINAL_REFUSALS if method != "Write" or not issubclass(kind, STORED_ERRORS)):
-        cluster.schema = FakeCluster().schema
+        # A new cluster each time: a late request of the previous client would take an answer of this one.
+        cluster = FakeCluster()
+        await cluster.start(1)
+        [leader] = cluster.nodes
         leader.after[method] = [refuse(OutcomeUnknown(detail="lost"))]
         leader.before[method] = [hang(0), *[refuse(kind())] * 3]
-        for node in cluster.nodes:
-            node.before["GetDatabase"] = [refuse(EXPIRED)]
-        async with AsyncClient(leader.address, timeout_s=30) as client:
-            with pytest.raises(OutcomeUnknown):
-                await make_change(client)
+        leader.before["GetDatabase"] = [refuse(EXPIRED)]
+        try:
+            async with AsyncClient(leader.address, timeout_s=30) as client:
+                with pytest.raises(OutcomeUnknown):
+                    await make_change(client)
+        finally:
+            await cluster.stop()
 
 
 async def test_combined_writes_with_a_refused_retry_have_unknown_outcomes(cluster: FakeCluster) -> None:
