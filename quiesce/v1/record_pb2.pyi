@@ -331,7 +331,9 @@ class GetResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The log index that was read. The answer contains nothing from later entries."""
+    """The log index that was read. The answer contains nothing from later entries. It may lack writes of this entry
+    itself, unless they were acknowledged before a linearizable read began, or `min_index` names the entry.
+    """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     @_builtins.property

@@ -23,8 +23,8 @@ def contradictions(sightings: Iterable[Sighting]) -> list[str]:
     found: list[str] = []
     values: dict[int, Sighting] = {}
     latest: Sighting | None = None
-    # At the same index, the change comes before the reads.
-    for one in sorted(sightings, key=lambda each: (each.index, not each.change, each.version)):
+    # A read may see only the first commands of the entry at its index: see `StoreView.index`.
+    for one in sorted(sightings, key=lambda each: (each.index, each.version, not each.change)):
         other = values.setdefault(one.version, one)
         if other.value != one.value:
             found.append(f"version {one.version} is both {_tell(other)} and {_tell(one)}")
@@ -32,7 +32,7 @@ def contradictions(sightings: Iterable[Sighting]) -> list[str]:
             found.append(f"{_tell(one)}, but before that {_tell(latest)}")
         elif latest is not None and one.change and one.version == latest.version:
             found.append(f"{_tell(one)} made a version that was there before: {_tell(latest)}")
-        elif latest is not None and one.index == latest.index and not latest.change and one.version != latest.version:
+        elif latest is not None and one.index == latest.index and not one.change and one.version != latest.version:
             found.append(f"one index, two versions: {_tell(latest)}, {_tell(one)}")
         if latest is None or one.version >= latest.version:
             latest = one

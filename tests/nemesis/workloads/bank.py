@@ -83,7 +83,8 @@ class Bank:
                 yield f"transfer {number} of index {transfer.index} is there already"
             expected[transfer.giver] -= transfer.amount
             expected[transfer.taker] += transfer.amount
-        lost = [t.number for t in self.transfers.values() if 0 < t.index <= index and t.number not in seen]
+        # A read may see only the first commands of the entry at its index.
+        lost = [t.number for t in self.transfers.values() if 0 < t.index < index and t.number not in seen]
         if lost:
             yield f"transfers {lost} were acknowledged, and are lost"
         if balances != expected:

@@ -51,7 +51,7 @@ def test_what_a_bank_may_hold(bank):
 @pytest.mark.parametrize(
     ("index", "what", "says"),
     [
-        (12, lambda bank: [account(A, BALANCE), account(B, BALANCE)], "are lost"),
+        (13, lambda bank: [account(A, BALANCE), account(B, BALANCE)], "are lost"),
         (11, lambda bank: [account(A, BALANCE - 100), account(B, BALANCE + 100), done(bank, 0)], "there already"),
         (12, lambda bank: [account(A, BALANCE - 100), account(B, BALANCE), done(bank, 0)], "the balances are"),
         (12, lambda bank: [account(A, BALANCE - 100), done(bank, 0)], "the balances are"),
@@ -82,10 +82,15 @@ def seen(index, version, value="x"):
 
 
 def test_what_fits_has_no_contradictions():
-    # Several writes may share a log entry, and with it the index; what is seen there comes behind all of them.
+    # Several writes may share a log entry, and with it the index.
     story = [seen(9, 4, "c"), change(5, 1, "a"), seen(5, 1, "a"), change(7, 2, "b"), change(7, 3, "c"), seen(7, 3, "c")]
     assert contradictions(story) == []
     assert contradictions([*story, change(12, 5, "e"), seen(11, 4, "c")]) == []
+
+
+def test_read_may_see_a_partly_applied_entry():
+    assert contradictions([change(5, 1, "a"), seen(7, 1, "a"), change(7, 2, "b"), seen(7, 2, "b")]) == []
+    assert contradictions([change(5, 1, "a"), change(6, 2, "b"), seen(7, 1, "a"), change(7, 3, "c")])
 
 
 @pytest.mark.parametrize(
