@@ -51,6 +51,12 @@ class _ClientLoop(asyncio.SelectorEventLoop):
             return asyncio.Handle(callback, args, self, context)
 
 
+def run_coroutine(work: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine like `asyncio.run`. Use this for an asynchronous client while other clients are open."""
+    with asyncio.Runner(loop_factory=_ClientLoop) as runner:
+        return runner.run(work)
+
+
 class LoopThread:
     """An event loop in a daemon thread."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator
@@ -25,6 +24,7 @@ from quiesce.cli.options import (
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.transfer_options import option_flags, with_flags
 from quiesce.client import AsyncClient
+from quiesce.client.blocking import run_coroutine
 from quiesce.errors import InvalidOption
 from quiesce.orientdb import (
     ExportOptions,
@@ -112,7 +112,7 @@ def command(
                     source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=shown
                 )
 
-        report = asyncio.run(export())
+        report = run_coroutine(export())
     output.message("Export of database completed.")
     _show(output, report)
 

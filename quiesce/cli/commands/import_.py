@@ -25,6 +25,7 @@ from quiesce.cli.options import LONG_TIMEOUT_S, TIMEOUT_S, ChangingCommand, clus
 from quiesce.cli.output import Output, StagedProgress, pass_output
 from quiesce.cli.transfer_options import option_flags, with_flags
 from quiesce.client import AsyncClient
+from quiesce.client.blocking import run_coroutine
 from quiesce.client.coordinator import Transfers
 from quiesce.errors import DeadlineExceeded, FileUnusable, QuiesceError, TransferFailed, Unavailable
 from quiesce.orientdb import (
@@ -299,12 +300,12 @@ def run_cancellable(work: Coroutine[Any, Any, Result]) -> Result:
 
     async def cancellable() -> Result:
         task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - asyncio.run makes one
+        assert task is not None  # noqa: S101 - the runner makes one
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         return await work
 
     try:
-        return asyncio.run(cancellable())
+        return run_coroutine(cancellable())
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
 

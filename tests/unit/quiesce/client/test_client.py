@@ -17,7 +17,7 @@ from grpc.aio import AioRpcError, Metadata
 from quiesce.client import AsyncClient, Backups, Client, Policies, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.answers import Written
-from quiesce.client.blocking import Blocking, LoopThread, iterates
+from quiesce.client.blocking import Blocking, LoopThread, iterates, run_coroutine
 from quiesce.client.connections import read
 from quiesce.errors import (
     BatchTooLarge,
@@ -627,4 +627,13 @@ def test_a_closed_client_drops_the_late_result_of_a_cancelled_call() -> None:
     thread, results = LoopThread(), list[str]()
     thread.close()
     thread._loop.call_soon_threadsafe(results.append, "late")
+    assert not results
+
+
+def test_finished_coroutine_drops_the_late_result_of_a_cancelled_call() -> None:
+    async def running_loop() -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
+    results = list[str]()
+    run_coroutine(running_loop()).call_soon_threadsafe(results.append, "late")
     assert not results
