@@ -161,7 +161,7 @@ build: $(BUILT) ## Make .venv, install what is needed and build the Rust part
 clean: ## Remove .venv and everything that was built or written by a run
 	rm -rf .venv native/target demo-output build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +
-	rm -f quiesce/_native*.so
+	rm -f quiesce_core/_native*.so
 
 $(CREATED):
 	@python=$$(scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv

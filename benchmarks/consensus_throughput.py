@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from nodes.raft import CheckpointMade, CommittedEntry, Consensus, ConsensusOptions, initialise_log
+from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
 from nodes.raft.transport import PeerServer
-from quiesce.addresses import internal_address
+from quiesce.addresses import to_internal_address
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry, Outcome
 
@@ -43,14 +43,14 @@ class Nothing:
         self.applied = (entries[-1].index, entries[-1].term)
         return outcomes
 
-    def checkpoint(self, directory: Path) -> CheckpointMade:
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         directory.mkdir()
-        return CheckpointMade(*self.applied, None)
+        return CheckpointMetadata(*self.applied, None)
 
-    def install(self, directory: Path) -> None:
+    def install_checkpoint(self, directory: Path) -> None:
         raise NotImplementedError
 
-    def durable_index(self) -> int:
+    def sync_applied_entries(self) -> int:
         return self.applied[0]
 
 
@@ -64,12 +64,12 @@ async def _node(
         node_id=node_id, cluster_id="bench", members=members, directory=directory, state=state,
         on_removed=stop.set, options=ConsensusOptions(),
     )  # fmt: skip
-    server = PeerServer(internal_address(members[node_id]))
+    server = PeerServer(to_internal_address(members[node_id]))
     await consensus.start()
     await server.start()
-    server.serve(consensus.peer_handlers)
+    server.set_handlers(consensus.peer_handlers)
     while not stop.is_set():
-        if consensus.status().role == NODE_ROLE_LEADER and not results.qsize():
+        if consensus.get_status().role == NODE_ROLE_LEADER and not results.qsize():
             results.put(await _load(consensus, state, arguments))
             stop.set()
         await asyncio.sleep(0.05)
@@ -93,7 +93,7 @@ async def _load(consensus: Consensus, state: Nothing, arguments: argparse.Namesp
 
     async def reader() -> None:
         while (began := time.perf_counter()) < end:
-            await consensus.read_barrier(timeout_s=10)
+            await consensus.await_read_barrier(timeout_s=10)
             reads.append(time.perf_counter() - began)
 
     entries = state.entries

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quiesce.daemon import process
+from quiesce_core.daemon import process
 
 
 def resident_bytes(pid: int) -> int:
     """Return the resident set of a process, without the files that it maps: those the kernel may take back."""
-    return process.resident_bytes(Path(f"/proc/{pid}/status"))
+    return process.read_resident_bytes(Path(f"/proc/{pid}/status"))

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from benchmarks import graph_export
 from benchmarks.measure import PeerMissing
-from tests.interop.engine import Engine
-from tests.interop.jars import NoEngine, jars
+from tests.interop.engine import OrientDbEngine
+from tests.interop.jars import EngineUnavailable, fetch_jars
 from tests.scenarios.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -28,8 +28,8 @@ def require_orientdb() -> str:
         PeerMissing: with what is missing.
     """
     try:
-        return jars().version
-    except NoEngine as error:
+        return fetch_jars().version
+    except EngineUnavailable as error:
         raise PeerMissing(str(error)) from error
 
 
@@ -66,7 +66,7 @@ def _command_seconds(cluster: Cluster, *arguments: str) -> float:
     """Run `quiesce` as a user does, and return how long it took. The start of its process is included."""
     began = time.perf_counter()
     subprocess.run(
-        [sys.executable, "-m", "quiesce", *arguments, "--cluster", cluster.addresses],
+        [sys.executable, "-m", "quiesce_tools", *arguments, "--cluster", cluster.addresses],
         check=True, cwd=ROOT, timeout=TIMEOUT_S, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
     )  # fmt: skip
     return time.perf_counter() - began
@@ -74,7 +74,7 @@ def _command_seconds(cluster: Cluster, *arguments: str) -> float:
 
 def _orientdb(directory: Path, file: Path) -> tuple[float, float]:
     """Return the seconds of both. The start of Java is not included."""
-    with Engine(directory) as engine, engine.database("graph") as database:
+    with OrientDbEngine(directory) as engine, engine.database("graph") as database:
         began = time.perf_counter()
         engine.import_file(database, file, "-preserveRids=true", timeout_s=TIMEOUT_S)
         imported = time.perf_counter()

@@ -12,19 +12,19 @@ import time
 from pathlib import Path
 
 from benchmarks.measure import Spread
-from nodes.offline.restore import restore_into
+from nodes.offline.restore import restore_node
 from nodes.store import CheckpointReader, Store, StoreLoader
-from nodes.worker.reuse import find_known
-from nodes.worker.snapshot import SnapshotMaker, SnapshotRequest
-from quiesce.repository import Repository, open_repository
-from quiesce.repository.garbage import Writing
-from quiesce.repository.keys import create_repository, generate_key
-from quiesce.snapshot import ManifestPosition
+from nodes.worker.reuse import find_reusable_content
+from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.text import clock_ms
-from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.snapshot import ManifestPosition
 from tests.s3_server import running_s3
-from tests.unit.nodes.store.rows import stored
+from tests.unit.nodes.store.rows import encode_rows
 
 RECORDS = 200_000
 ROUNDS = 3
@@ -66,10 +66,10 @@ def _checkpoint(root: Path) -> Path:
     clusters = [RecordCluster(id=3, name="default", next_position=RECORDS)]
     loader.add_database(Database(name="world", id=4, state=DATABASE_STATE_ONLINE, clusters=clusters))
     bodies = ((n, 1, 1, b'{"n":%d,"text":"%s"}' % (n, rng.randbytes(140).hex().encode())) for n in range(RECORDS))
-    loader.load_records(4, 3, stored(4, 3, bodies))
+    loader.load_records(4, 3, encode_rows(4, 3, bodies))
     loader.finish(AT.index, AT.term)
     store = Store(root / "store")
-    store.checkpoint(root / "checkpoint")
+    store.create_checkpoint(root / "checkpoint")
     store.close()
     return root / "checkpoint"
 
@@ -77,12 +77,12 @@ def _checkpoint(root: Path) -> Path:
 def _measure(checkpoint: Path, repository: Repository, root: Path) -> tuple[float, float]:
     """Return the speeds of a full backup and of its restore."""
     began = time.perf_counter()
-    writing = Writing(repository, "s1", clock_ms)
-    known = find_known(repository, "c1", AT, ["world"], print, writing.avoid)
-    maker = SnapshotMaker(CheckpointReader(checkpoint), repository, known, Throttle(0), lambda _: None)
+    writing = WriterLease(repository, "s1", clock_ms)
+    known = find_reusable_content(repository, "c1", AT, ["world"], print, writing.excluded_names)
+    maker = SnapshotBuilder(CheckpointReader(checkpoint), repository, known, Throttle(0), lambda _: None)
     manifest = maker.run(SnapshotRequest("s1", "c1", 1, AT), started_ms=clock_ms())
     repository.publish_manifest(manifest)
     backed_up = time.perf_counter()
-    restore_into(root / f"node-{os.urandom(4).hex()}", repository, "s1", 1, "c2", {1: "127.0.0.1:1"})
+    restore_node(root / f"node-{os.urandom(4).hex()}", repository, "s1", 1, "c2", {1: "127.0.0.1:1"})
     megabytes = manifest.totals.bytes_raw / 1e6
     return megabytes / (backed_up - began), megabytes / (time.perf_counter() - backed_up)

@@ -26,10 +26,10 @@ from benchmarks.measure import machine_noise
 from benchmarks.memory_use import resident_bytes
 from benchmarks.report import rows_table, write_json
 from quiesce import RID, Client
-from quiesce.durable_files import remove_tree
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
+from quiesce_core.base.durable_files import remove_tree
 
 RECORDS = int(os.environ.get("RECORDS", "1000000"))
 DATABASE = "graph"
@@ -159,7 +159,7 @@ def nodes() -> str:
 
 def quiesce(*arguments: str) -> str:
     """Run a command, and return its output."""
-    command = [sys.executable, "-m", "quiesce", *arguments]
+    command = [sys.executable, "-m", "quiesce_tools", *arguments]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
@@ -167,7 +167,7 @@ def quiesce(*arguments: str) -> str:
 def running(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start the cluster in a directory, and wait until all nodes serve. Stop it at the end."""
     port = [] if (directory / "cluster.json").exists() else ["--first-port", str(FIRST_PORT)]
-    command = [sys.executable, "-m", "quiesce", "up", "--data", str(directory), *port]
+    command = [sys.executable, "-m", "quiesce_tools", "up", "--data", str(directory), *port]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         _wait_until_serving(process)

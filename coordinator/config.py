@@ -11,25 +11,30 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from coordinator.backup.model import MAX_BUDGET_MS, MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
-from quiesce.daemon.configuration import (
+from quiesce.errors import InvalidConfiguration, UnsupportedAddress
+from quiesce.text import DAY_MS
+from quiesce_core.base.paths import (
+    DEFAULT_REPOSITORY,
+    parse_configured_repository,
+    parse_named_repositories,
+    resolve_local_path,
+)
+from quiesce_core.daemon.configuration import (
     DURATION,
     LOG_KEYS,
     SECURITY_KEYS,
     SIZE,
-    Key,
-    milliseconds,
-    optional_directory,
+    ConfigKey,
+    make_duration_parser,
+    make_integer_parser,
+    parse_optional_directory,
+    parse_size_setting,
     parse_values,
-    protection,
-    size,
-    whole,
+    resolve_certificates_directory,
 )
-from quiesce.errors import InvalidConfiguration, UnsupportedAddress
-from quiesce.paths import DEFAULT_REPOSITORY, configured_repository, local_path, named_repositories
-from quiesce.text import DAY_MS
 
-_HTTP = ("http://", "https://")
-_URL_CHARACTERS = 4_096
+_HTTP_SCHEMES = ("http://", "https://")
+_MAX_URL_CHARACTERS = 4_096
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,45 +68,45 @@ class CoordinatorConfig:
     log_level: str
 
 
-def _address(key: str, value: object) -> str:
+def _parse_address(key: str, value: object) -> str:
     host, _, port = str(value).strip().rpartition(":")
     if not host or not port.isdigit() or int(port) > 65_535:
         raise InvalidConfiguration(detail=f"{key}: `{value}` is not host:port")
     return f"{host}:{port}"
 
 
-def _optional_address(key: str, value: object) -> str:
-    return _address(key, value) if str(value).strip() else ""
+def _parse_optional_address(key: str, value: object) -> str:
+    return _parse_address(key, value) if str(value).strip() else ""
 
 
-def _addresses(key: str, value: object) -> tuple[str, ...]:
-    listed = value if isinstance(value, list | tuple) else str(value).split(",")
-    found = tuple(dict.fromkeys(_address(key, item) for item in listed if str(item).strip()))
-    if not found:
+def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
+    entries = value if isinstance(value, list | tuple) else str(value).split(",")
+    addresses = tuple(dict.fromkeys(_parse_address(key, entry) for entry in entries if str(entry).strip()))
+    if not addresses:
         raise InvalidConfiguration(detail=f"{key}: the address is missing")
-    return found
+    return addresses
 
 
-def _repository(key: str, value: object) -> str:
-    return configured_repository(key, value) if value != "" else ""
+def _parse_repository(key: str, value: object) -> str:
+    return parse_configured_repository(key, value) if value != "" else ""
 
 
-def _budget(key: str, value: object) -> int:
-    return milliseconds(1, MAX_BUDGET_MS)(key, value) if str(value).strip() else 0
+def _parse_latency_budget(key: str, value: object) -> int:
+    return make_duration_parser(1, MAX_BUDGET_MS)(key, value) if str(value).strip() else 0
 
 
-def _webhook(key: str, value: object) -> str:
+def _parse_webhook_url(key: str, value: object) -> str:
     """Return the address in a value, or in the file that it names. No error may show the address, or parts of it."""
     text = str(value).strip()
     if not text:
         return ""
     try:
-        if not text.startswith(_HTTP):
-            with local_path(text).open() as file:
+        if not text.startswith(_HTTP_SCHEMES):
+            with resolve_local_path(text).open() as file:
                 # The path may name a device, which could be endless.
-                text = file.read(_URL_CHARACTERS).strip()
-        place = urlsplit(text)
-        valid = text.startswith(_HTTP) and place.hostname and place.port != 0 and "@" not in place.netloc
+                text = file.read(_MAX_URL_CHARACTERS).strip()
+        url = urlsplit(text)
+        valid = text.startswith(_HTTP_SCHEMES) and url.hostname and url.port != 0 and "@" not in url.netloc
     except OSError as error:
         raise InvalidConfiguration(detail=f"{key}: the file cannot be read: {error.strerror}") from None
     except (ValueError, UnsupportedAddress):
@@ -111,56 +116,56 @@ def _webhook(key: str, value: object) -> str:
     return text
 
 
-_wait = milliseconds(1_000, DAY_MS)
+_parse_timeout = make_duration_parser(1_000, DAY_MS)
 KEYS = (
-    Key("listen", _address, "127.0.0.1:7100", "Address to listen on.", "HOST:PORT"),
-    Key(
-        "advertise", _optional_address, "",
+    ConfigKey("listen", _parse_address, "127.0.0.1:7100", "Address to listen on.", "HOST:PORT"),
+    ConfigKey(
+        "advertise", _parse_optional_address, "",
         "Address for clients and other coordinators (default: --listen).", "HOST:PORT",
     ),
-    Key("metrics", _optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
-    Key("webhook", _webhook, "", "URL for reports of failed and missed backups, or a file with it.", "URL"),
-    Key(
-        "cluster", _addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
+    ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
+    ConfigKey("webhook", _parse_webhook_url, "", "URL for reports of failed and missed backups, or a file with it.", "URL"),
+    ConfigKey(
+        "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
     ),
-    Key("repository", _repository, "", "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
-    Key("repositories", named_repositories, "", "Other repositories: NAME=ADDRESS,…", "LIST"),
-    Key("drill_directory", optional_directory, "", "Directory for restore drills (default: a temporary one).", "DIR"),
-    Key(
-        "transfer_directory", optional_directory, "",
+    ConfigKey("repository", _parse_repository, "", "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
+    ConfigKey("repositories", parse_named_repositories, "", "Other repositories: NAME=ADDRESS,…", "LIST"),
+    ConfigKey("drill_directory", parse_optional_directory, "", "Directory for restore drills (default: a temporary one).", "DIR"),
+    ConfigKey(
+        "transfer_directory", parse_optional_directory, "",
         "Directory for files of imports and exports (default: a temporary one).", "DIR",
     ),
-    Key("transfer_limit", size, "16GiB", "Maximum total size of the files of imports and exports.", SIZE, rare=True),
-    Key("transfers", whole(0, 64), 2, "Maximum number of imports and exports at a time.", rare=True),
-    Key(
-        "lease", milliseconds(MIN_LEASE_MS, MAX_LEASE_MS), "30s",
+    ConfigKey("transfer_limit", parse_size_setting, "16GiB", "Maximum total size of the files of imports and exports.", SIZE, rare=True),
+    ConfigKey("transfers", make_integer_parser(0, 64), 2, "Maximum number of imports and exports at a time.", rare=True),
+    ConfigKey(
+        "lease", make_duration_parser(MIN_LEASE_MS, MAX_LEASE_MS), "30s",
         "A drained replica returns to service after this time, even if the coordinator dies.", DURATION,
     ),
-    Key(
-        "latency_budget", _budget, "",
+    ConfigKey(
+        "latency_budget", _parse_latency_budget, "",
         "Slow backups down if the p99 latency of client calls exceeds this (default: no limit).", DURATION,
     ),
-    Key("drain_timeout", _wait, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
-    Key("checkpoint_timeout", _wait, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
-    Key("stall_timeout", _wait, "2m", "Maximum time without progress of a snapshot.", DURATION, rare=True),
-    Key("publish_timeout", _wait, "10m", "Maximum time to lock and to publish a snapshot.", DURATION, rare=True),
-    Key(
-        "recover_timeout", _wait, "20s",
+    ConfigKey("drain_timeout", _parse_timeout, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
+    ConfigKey("checkpoint_timeout", _parse_timeout, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
+    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot.", DURATION, rare=True),
+    ConfigKey("publish_timeout", _parse_timeout, "10m", "Maximum time to lock and to publish a snapshot.", DURATION, rare=True),
+    ConfigKey(
+        "recover_timeout", _parse_timeout, "20s",
         "If a node is down, wait for this time before another replica is tried.", DURATION, rare=True,
     ),
-    Key("attempts", whole(1, 10), 3, "Maximum number of replicas that a backup tries.", rare=True),
-    Key(
-        "garbage_grace", milliseconds(3_600_000, 365 * DAY_MS), "24h",
+    ConfigKey("attempts", make_integer_parser(1, 10), 3, "Maximum number of replicas that a backup tries.", rare=True),
+    ConfigKey(
+        "garbage_grace", make_duration_parser(3_600_000, 365 * DAY_MS), "24h",
         "Time that unused objects stay in the repository.", DURATION, rare=True,
     ),
-    Key("copy_rate_limit", size, "0", "Maximum bytes per second of all copies (default: no limit).", SIZE, rare=True),
+    ConfigKey("copy_rate_limit", parse_size_setting, "0", "Maximum bytes per second of all copies (default: no limit).", SIZE, rare=True),
     *SECURITY_KEYS,
     *LOG_KEYS,
 )  # fmt: skip
 
 
-def coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
+def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
     """Return the configuration for these values. Keys that are missing or None get their defaults.
 
     Raises:
@@ -177,34 +182,34 @@ def coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         recover_ms=parsed["recover_timeout"],
         attempts=parsed["attempts"],
     )
-    default = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
+    default_repository = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
     return CoordinatorConfig(
         listen=parsed["listen"],
         advertise=parsed["advertise"],
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
         cluster=parsed["cluster"],
-        repositories=default | parsed["repositories"],
-        drill_directory=parsed["drill_directory"] or default_drill_directory(parsed["listen"]),
-        transfer_directory=parsed["transfer_directory"] or _default_transfer_directory(parsed["listen"]),
+        repositories=default_repository | parsed["repositories"],
+        drill_directory=parsed["drill_directory"] or get_default_drill_directory(parsed["listen"]),
+        transfer_directory=parsed["transfer_directory"] or _get_default_transfer_directory(parsed["listen"]),
         transfer_limit=parsed["transfer_limit"],
         transfers=parsed["transfers"],
         timeouts=timeouts,
         garbage_grace_ms=parsed["garbage_grace"],
         copy_rate_limit=parsed["copy_rate_limit"],
-        certificates=protection(parsed),
+        certificates=resolve_certificates_directory(parsed),
         log_format=parsed["log_format"],
         log_level=parsed["log_level"],
     )
 
 
-# Not beside the code that uses the directories: the command would import that code before `quick_imports`.
-def default_drill_directory(listen: str) -> Path:
+# Not beside the code that uses the directories: the command would import that code before `speed_up_imports`.
+def get_default_drill_directory(listen: str) -> Path:
     """Return the default directory for drills: named after the listen address, among the system's temporary files."""
     name = listen.replace(":", "-").replace("[", "").replace("]", "")
     return Path(tempfile.gettempdir()) / f"quiesce-drills-{os.geteuid()}-{name}"
 
 
-def _default_transfer_directory(listen: str) -> Path:
+def _get_default_transfer_directory(listen: str) -> Path:
     # No other coordinator on this machine uses it.
     return Path(tempfile.gettempdir()) / f"quiesce-transfers-{os.geteuid()}-{listen.rpartition(':')[2]}"

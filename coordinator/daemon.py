@@ -13,35 +13,30 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 from prometheus_client import Metric
 
-from coordinator.backup.cluster import majority_clock_ms
-from coordinator.backup.jobs import Jobs
-from coordinator.backup.model import Moment
+from coordinator.backup.cluster import read_majority_clock_ms
+from coordinator.backup.jobs import BackupJobManager
+from coordinator.backup.model import ClockReading
 from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
 from coordinator.config import CoordinatorConfig
-from coordinator.copies import Copier
-from coordinator.drills.drill import TimeLimits
+from coordinator.drills.drill import DrillTimeouts
 from coordinator.drills.drills import RestoreDrills
-from coordinator.drills.temporary_cluster import Scratch, TemporaryCluster
-from coordinator.following import follow_cluster
-from coordinator.known_repositories import KnownRepositories
-from coordinator.leadership import Leadership, run_while_leading
-from coordinator.metrics import CoordinatorMetrics, RepositorySpaces, Seen
-from coordinator.missing import MissingSnapshots
-from coordinator.repositories import Repositories, RepositoryThreads, locate
-from coordinator.retention.keeper import Keeper
+from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState
+from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
+from coordinator.monitoring.webhook import Webhook
+from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
+from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
-from coordinator.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
+from coordinator.snapshots.copier import Copier
+from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
+from coordinator.state.cluster_watch import watch_cluster_members
+from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
 from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
-from coordinator.webhook import Webhook
 from quiesce.client import Admin, AsyncClient, Users
-from quiesce.daemon.metrics import metrics_served, request_metrics
-from quiesce.daemon.process import exit_soon, notify, ready
-from quiesce.paths import DEFAULT_REPOSITORY
-from quiesce.rpc import Server, open_server
-from quiesce.rpc.access import Caller
-from quiesce.snapshot import new_snapshot_id
+from quiesce.rpc import RpcServer, open_server
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
@@ -51,6 +46,11 @@ from quiesce.v1 import (
     snapshot_pb2_grpc,
     transfer_pb2_grpc,
 )
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
+from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.server.access import Caller
+from quiesce_core.snapshot import build_snapshot_id
 
 log = structlog.get_logger()
 
@@ -62,50 +62,50 @@ STOP_CALLS_S = 0.5
 STOP_TRANSFERS_S = 2.0
 # `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
 TRANSFER_IDLE_S = 660.0
-READY_LOOK_S = 0.1
-DIVERGED_LOOK_S = 10.0
+READY_POLL_S = 0.1
+DIVERGENCE_POLL_S = 10.0
 # A service name that exists for health checks only.
-VERIFICATION = "quiesce.verification"
+VERIFICATION_SERVICE = "quiesce.verification"
 
 
-def now() -> Moment:
+def read_clocks() -> ClockReading:
     """Return the current time."""
-    return Moment(time.monotonic_ns() // 1_000_000, clock_ms())
+    return ClockReading(time.monotonic_ns() // 1_000_000, clock_ms())
 
 
-def new_id() -> str:
+def generate_id() -> str:
     """Return a new id. Ids sort by time."""
-    return new_snapshot_id(clock_ms(), secrets.randbits(24))
+    return build_snapshot_id(clock_ms(), secrets.randbits(24))
 
 
 def make_drills(
     config: CoordinatorConfig, client: AsyncClient, repositories: Repositories, check_leads: Callable[[], None]
 ) -> RestoreDrills:
     """Return the drills of this coordinator."""
-    scratch, stall_ms = Scratch(config.drill_directory), config.timeouts.stall_ms
+    scratch, stall_ms = ScratchDirectory(config.drill_directory), config.timeouts.stall_ms
     return RestoreDrills(
         client=client,
         repositories=repositories,
         scratch=scratch,
         make_cluster=lambda: TemporaryCluster(scratch, idle_s=stall_ms / 1000),
-        limits=TimeLimits(stall_ms=stall_ms),
-        clock=now,
-        new_id=lambda: f"drill-{new_id()}",
+        timeouts=DrillTimeouts(stall_ms=stall_ms),
+        clock=read_clocks,
+        new_id=lambda: f"drill-{generate_id()}",
         # The name includes the directory, because the next coordinator on this machine uses the same one.
         owner=f"{socket.gethostname()}:{config.drill_directory}",
-        check_leads=check_leads,
+        check_is_leader=check_leads,
     )
 
 
 def make_transfers(config: CoordinatorConfig) -> TransferService:
     """Return the service for imports and exports."""
-    spool = Spool(config.transfer_directory, limit=config.transfer_limit, maximum=config.transfers)
+    spool = Spool(config.transfer_directory, max_bytes=config.transfer_limit, max_transfers=config.transfers)
     stall_s = config.timeouts.stall_ms / 1000
     return TransferService(spool=spool, cluster=config.cluster, stall_s=stall_s, idle_s=TRANSFER_IDLE_S)
 
 
 @contextlib.asynccontextmanager
-async def _new_nodes(addresses: list[str]) -> AsyncIterator[Admin]:
+async def _connect_to_new_nodes(addresses: list[str]) -> AsyncIterator[Admin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
     async with AsyncClient(addresses) as client:
         yield client.admin
@@ -119,8 +119,8 @@ async def serve(config: CoordinatorConfig) -> None:
     """
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
     while not stop.is_set():
         await _serve_cluster(config, stop)
 
@@ -128,98 +128,105 @@ async def serve(config: CoordinatorConfig) -> None:
 async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None:
     """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
 
-    def place(repository: str) -> str:
-        return locate(repository, config.repositories)
+    def locate_repository(repository: str) -> str:
+        return resolve_repository(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator") as client:
         known_repositories = KnownRepositories(client, config.repositories)
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
-        repositories = Repositories(threads, policies.for_restored_cluster)
+        repositories = Repositories(threads, policies.build_manifest_documents)
         leadership = Leadership(
             client,
             # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
             holder=f"{socket.gethostname()} {config.advertise or config.listen}",
             address=config.advertise or config.listen,
-            clock_ms=lambda: now().mono_ms,
+            clock_ms=lambda: read_clocks().mono_ms,
         )
-        jobs = Jobs(
+        jobs = BackupJobManager(
             client=client,
             repositories=repositories,
             timeouts=config.timeouts,
-            clock=now,
-            new_snapshot_id=new_id,
+            clock=read_clocks,
+            new_snapshot_id=generate_id,
             addresses=", ".join(config.cluster),
             leadership=leadership,
         )
         server = open_server(config.listen)
-        if server.guard is not None:
-            server.guard.find = Callers(client.users).find
-        backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=place), server.grpc)
-        drills = make_drills(config, client, repositories, leadership.check)
-        scheduler = Scheduler(jobs=jobs, drills=drills, policies=policies, clock=clock_ms, locate=place)
+        if server.authorizer is not None:
+            server.authorizer.authenticate_user = CallerCache(client.users).find_caller
+        backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=locate_repository), server.grpc)
+        drills = make_drills(config, client, repositories, leadership.check_is_leader)
+        scheduler = Scheduler(jobs=jobs, drills=drills, policies=policies, clock=clock_ms, locate=locate_repository)
         policy_pb2_grpc.add_PoliciesServicer_to_server(
             PoliciesService(
                 policies=policies,
                 scheduler=scheduler,
                 clock=clock_ms,
-                locate=place,
-                lock_days=repositories.lock_days,
+                locate=locate_repository,
+                lock_days=repositories.read_lock_days,
             ),
             server.grpc,
         )
         drill_pb2_grpc.add_DrillsServicer_to_server(
-            DrillsService(drills=drills, scheduler=scheduler, locate=place), server.grpc
+            DrillsService(drills=drills, scheduler=scheduler, locate=locate_repository), server.grpc
         )
-        keeper = Keeper(
+        pruner = Pruner(
             policies=policies,
             cluster_id=lambda: client.cluster_id,
-            decisions=jobs.histories.decisions,
+            load_decisions=jobs.histories.load_decisions,
             threads=threads,
             clock=clock_ms,
-            cluster_clock=lambda: majority_clock_ms(client.admin),
-            locate=place,
-            default=config.repositories.get(DEFAULT_REPOSITORY, ""),
+            cluster_clock=lambda: read_majority_clock_ms(client.admin),
+            locate=locate_repository,
+            default_repository=config.repositories.get(DEFAULT_REPOSITORY, ""),
             grace_ms=config.garbage_grace_ms,
         )
         copier = Copier(
-            known=known_repositories,
+            known_repositories=known_repositories,
             policies=policies,
             cluster_id=lambda: client.cluster_id,
             histories=jobs.histories,
             clock=clock_ms,
-            locate=place,
+            locate=locate_repository,
             rate_limit=config.copy_rate_limit,
         )
-        repositories.on_accepted = copier.retry
-        missing = MissingSnapshots(client, known_repositories, clock_ms)
+        repositories.on_accepted = copier.reset_backoff
+        missing = MissingSnapshotMonitor(client, known_repositories, clock_ms)
         jobs.on_ended.append(missing.wake)
 
-        def succeeded() -> None:
-            keeper.wake()
+        def wake_after_backup() -> None:
+            pruner.wake()
             copier.wake()
 
-        scheduler.on_success = succeeded
-        retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(keeper=keeper, locate=place), server.grpc)
+        scheduler.on_success = wake_after_backup
+        retention_pb2_grpc.add_RetentionServicer_to_server(
+            RetentionService(pruner=pruner, locate=locate_repository), server.grpc
+        )
         snapshots = SnapshotsService(
             repositories=repositories,
-            keeper=keeper,
+            pruner=pruner,
             missing=missing,
             histories=jobs.histories,
-            locate=place,
+            locate=locate_repository,
             clock=clock_ms,
-            connect=_new_nodes,
+            connect=_connect_to_new_nodes,
             idle_s=config.timeouts.stall_ms / 1000,
         )
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)
 
-        spaces = RepositorySpaces(config.repositories)
+        spaces = FreeSpaceReader(config.repositories)
 
-        async def ask() -> Seen:
-            known = [entry.value for entry in await policies.by_name()]
-            return Seen(known, await jobs.list(0), await spaces.look(), await missing.refresh())
+        async def fetch_metrics_state() -> MetricsState:
+            stored_policies = [entry.value for entry in await policies.list_policies()]
+            return MetricsState(
+                stored_policies,
+                await jobs.list_jobs(0),
+                await spaces.read_free_space(),
+                await missing.load_missing_counts(),
+            )
 
-        metrics = CoordinatorMetrics(ask=ask, leads=jobs.ready.is_set, clock=clock_ms)
+        metrics = CoordinatorMetrics(fetch_state=fetch_metrics_state, is_leader=jobs.ready.is_set, clock=clock_ms)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
         await server.set_serving("", True)
@@ -230,104 +237,110 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
         port = await server.start([*SERVICES, TRANSFER_SERVICE])
         log.info("listening", address=config.listen, port=port, cluster=", ".join(config.cluster))
 
-        async def collect() -> list[Metric]:
-            return [*await metrics.collect(), *request_metrics(server.requests)]
+        async def collect_metrics() -> list[Metric]:
+            return [*await metrics.collect(), *build_request_metrics(server.requests)]
 
-        endpoint = metrics_served(config.metrics, collect, jobs.ready.is_set)
-        works_of_leader = [
-            jobs.lead, scheduler.run,
-            lambda: keeper.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
+        endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
+        leader_loops = [
+            jobs.run_as_leader, scheduler.run,
+            lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
         ]  # fmt: skip
         if config.webhook:
             webhook = Webhook(config.webhook, policies=policies, cluster_id=lambda: client.cluster_id, clock=clock_ms)
-            works_of_leader.append(lambda: webhook.run(jobs.ready))
-        audit = asyncio.create_task(server.guard.audit.run(client.audit.append)) if server.guard is not None else None
-        held = asyncio.create_task(leadership.run())
-        works = asyncio.create_task(run_while_leading(leadership, works_of_leader, jobs.leave))
-        health = asyncio.create_task(_show_ready(jobs, server))
-        members = asyncio.create_task(follow_cluster(client, config.cluster, lambda: snapshots.restores > 0))
-        divergence = asyncio.create_task(_show_divergence(metrics, server))
+            leader_loops.append(lambda: webhook.run(jobs.ready))
+        audit_task = (
+            asyncio.create_task(server.authorizer.audit.run(client.audit.append))
+            if server.authorizer is not None
+            else None
+        )
+        lease_task = asyncio.create_task(leadership.run())
+        leader_task = asyncio.create_task(run_while_leading(leadership, leader_loops, jobs.abandon_jobs))
+        health_task = asyncio.create_task(_report_readiness(jobs, server))
+        members_task = asyncio.create_task(
+            watch_cluster_members(client, config.cluster, lambda: snapshots.running_restores > 0)
+        )
+        divergence_task = asyncio.create_task(_report_divergence_health(metrics, server))
         drills_ready = asyncio.create_task(drills.make_ready())
         is_replaced = False
         try:
-            with endpoint, ready():
-                await _until(stop, members, held, works, drills_ready)
+            with endpoint, report_ready_to_systemd():
+                await _wait_for_shutdown(stop, members_task, lease_task, leader_task, drills_ready)
             is_replaced = not stop.is_set()
         finally:
             log.info("stopping")
             if not is_replaced:
-                notify("STOPPING=1")
+                notify_systemd("STOPPING=1")
             await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_JOBS_S))
-            await leadership.give_back()
-            for task in (works, held, health, members, divergence, drills_ready):
+            await leadership.release()
+            for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):
                 task.cancel()
             await server.stop(STOP_CALLS_S)
             await transfers.stop(STOP_TRANSFERS_S)
-            if audit is not None:
-                audit.cancel()
-                await asyncio.wait([audit])
+            if audit_task is not None:
+                audit_task.cancel()
+                await asyncio.wait([audit_task])
             if not is_replaced or stop.is_set():
-                exit_soon()
+                schedule_forced_exit()
 
 
-async def _until(stop: asyncio.Event, members: asyncio.Task[None], *works: asyncio.Task[None]) -> None:
-    """Wait for `stop`, or for the end of `members`.
+async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:
+    """Wait for `stop`, or for the end of `members_task`.
 
     If a task fails, raise its error: the daemon must end instead of running without that task.
     """
     stopping = asyncio.create_task(stop.wait())
-    left = {stopping, members, *works}
+    pending = {stopping, members_task, *tasks}
     try:
-        while not (stopping.done() or members.done()):
-            done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
+        while not (stopping.done() or members_task.done()):
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
     finally:
         stopping.cancel()
 
 
-async def _show_divergence(metrics: CoordinatorMetrics, server: Server) -> None:
-    """Keep the health status `VERIFICATION` up to date: not serving if a node differs from the majority."""
+async def _report_divergence_health(metrics: CoordinatorMetrics, server: RpcServer) -> None:
+    """Keep the health status `VERIFICATION_SERVICE` up to date: not serving if a node differs from the majority."""
     while True:
-        await metrics.look()
-        await server.set_serving(VERIFICATION, not metrics.diverged)
-        await asyncio.sleep(DIVERGED_LOOK_S)
+        await metrics.refresh_state()
+        await server.set_serving(VERIFICATION_SERVICE, not metrics.diverged_nodes)
+        await asyncio.sleep(DIVERGENCE_POLL_S)
 
 
-async def _show_ready(jobs: Jobs, server: Server) -> None:
+async def _report_readiness(jobs: BackupJobManager, server: RpcServer) -> None:
     """Keep the health status of the services up to date: serving if this coordinator runs the jobs."""
-    shown = False
+    is_serving = False
     while True:
-        if jobs.ready.is_set() is not shown:
-            shown = jobs.ready.is_set()
+        if jobs.ready.is_set() is not is_serving:
+            is_serving = jobs.ready.is_set()
             for name in SERVICES:
-                await server.set_serving(name, shown)
-        await asyncio.sleep(READY_LOOK_S)
+                await server.set_serving(name, is_serving)
+        await asyncio.sleep(READY_POLL_S)
 
 
 # A revoked token works for up to this time.
-_VALID_S = 10.0
-_KEPT = 1_000
+_TOKEN_CACHE_TTL_S = 10.0
+_MAX_CACHED_TOKENS = 1_000
 
 
-class Callers:
+class CallerCache:
     """Asks the cluster for the user of a token, and remembers the answer for some seconds."""
 
     def __init__(self, users: Users) -> None:
         self._users = users
-        self._known: dict[str, tuple[Caller, float]] = {}
+        self._cache: dict[str, tuple[Caller, float]] = {}
 
-    async def find(self, token: str) -> Caller:
+    async def find_caller(self, token: str) -> Caller:
         """Return the user of a token.
 
         Raises:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
             NoAnswer, NoLeader: the cluster does not answer.
         """
-        caller, until_s = self._known.get(token, (None, 0.0))
-        if caller is None or until_s < time.monotonic():
-            caller = Caller.of(await self._users.who_am_i(token))
-            if len(self._known) >= _KEPT:
-                self._known.clear()
-            self._known[token] = caller, time.monotonic() + _VALID_S
+        caller, expires_s = self._cache.get(token, (None, 0.0))
+        if caller is None or expires_s < time.monotonic():
+            caller = Caller.from_user(await self._users.who_am_i(token))
+            if len(self._cache) >= _MAX_CACHED_TOKENS:
+                self._cache.clear()
+            self._cache[token] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S
         return caller

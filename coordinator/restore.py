@@ -15,7 +15,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 
-STATUS_S = 5.0
+STATUS_TIMEOUT_S = 5.0
 
 
 def check_members(members: Sequence[Member]) -> None:
@@ -26,12 +26,15 @@ def check_members(members: Sequence[Member]) -> None:
     """
     if not members:
         raise InvalidRequest(detail="a restore needs at least one member: the id and the address of a new node")
-    for what, values in (("id", [m.node_id for m in members]), ("address", [m.address for m in members])):
+    for field_name, values in (
+        ("id", [member.node_id for member in members]),
+        ("address", [member.address for member in members]),
+    ):
         if len(set(values)) < len(values) or not all(values):
-            raise InvalidRequest(detail=f"each member needs a different {what}, not {values}")
+            raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
 
 
-async def check_awaiting(nodes: Admin, members: Sequence[Member]) -> None:
+async def check_awaiting_restore(nodes: Admin, members: Sequence[Member]) -> None:
     """Check that every member waits for a restore, before any of them is changed.
 
     Raises:
@@ -40,8 +43,8 @@ async def check_awaiting(nodes: Admin, members: Sequence[Member]) -> None:
         Unavailable: a node does not answer.
     """
 
-    async def check(member: Member) -> str:
-        status = await nodes.status(member.address, timeout_s=STATUS_S)
+    async def check_member(member: Member) -> str:
+        status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
         if status.serving != SERVING_STATE_AWAITING_RESTORE:
             raise NotAwaitingRestore(node_id=status.node_id, address=member.address)
         if status.node_id != member.node_id:
@@ -49,12 +52,14 @@ async def check_awaiting(nodes: Admin, members: Sequence[Member]) -> None:
             raise InvalidRequest(detail=detail)
         return status.cluster_name
 
-    names = await asyncio.gather(*(check(member) for member in members))
+    names = await asyncio.gather(*(check_member(member) for member in members))
     if len(set(names)) > 1:
         raise InvalidRequest(detail=f"all nodes need the same cluster_id in their configuration, not {names}")
 
 
-async def restore(nodes: Admin, request: RestoreNodeRequest, *, idle_s: float) -> AsyncIterator[RestoreProgress]:
+async def restore_cluster(
+    nodes: Admin, request: RestoreNodeRequest, *, idle_s: float
+) -> AsyncIterator[RestoreProgress]:
     """Load the snapshot into all members, and yield the progress of each. The last item of each member is `done`.
 
     A slow reader misses intermediate items, but never the last one. All members stop if the caller leaves the
@@ -63,11 +68,11 @@ async def restore(nodes: Admin, request: RestoreNodeRequest, *, idle_s: float) -
     latest: dict[int, RestoreProgress] = {}
     changed = asyncio.Event()
 
-    async def load(member: Member) -> None:
+    async def restore_member(member: Member) -> None:
         done = False
-        answers = nodes.restore_node(member.address, request, idle_s=idle_s)
-        async with contextlib.aclosing(answers):  # type: ignore[type-var]
-            async for progress in answers:
+        responses = nodes.restore_node(member.address, request, idle_s=idle_s)
+        async with contextlib.aclosing(responses):  # type: ignore[type-var]
+            async for progress in responses:
                 progress.node_id = member.node_id
                 done = progress.done
                 latest[member.node_id] = progress
@@ -75,7 +80,7 @@ async def restore(nodes: Admin, request: RestoreNodeRequest, *, idle_s: float) -
         if not done:
             raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
 
-    tasks = [asyncio.create_task(load(member)) for member in request.members]
+    tasks = [asyncio.create_task(restore_member(member)) for member in request.members]
     for task in tasks:
         task.add_done_callback(lambda _: changed.set())
     try:

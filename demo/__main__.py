@@ -22,7 +22,7 @@ from demo.expected import Content, differences, index_differences, play, read_co
 from demo.journal import Acknowledged, Request, read_journal
 from demo.running import Cluster, CommandFailed, free_ports, load_process, run
 from quiesce.errors import QuiesceError
-from quiesce.text import duration_text
+from quiesce.text import format_duration
 
 ROOT = Path(__file__).resolve().parent.parent
 WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
@@ -70,7 +70,7 @@ def chart(requests: list[Request], backup: Backup, bars: str) -> list[str]:
     highest = max(heights)
     first, last = (int((at - begin) / step_s) for at in (backup.started, backup.ended))
     return [
-        f"p99 of each {duration_text(step_s)}; the highest is {duration_text(highest)}:",
+        f"p99 of each {format_duration(step_s)}; the highest is {format_duration(highest)}:",
         "".join(bars[min(len(bars) - 1, int(height / highest * len(bars)))] for height in heights),
         " " * first + "backup".center(last - first + 1, "-"),
     ]
@@ -89,7 +89,7 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
         latencies = sorted(request.latency for request in part)
         failed = sum(bool(request.error) for request in part)
         per_second = len(part) / lengths[name]
-        numbers = [duration_text(quantile(latencies, share)) for share in (0.5, 0.99, 1)]
+        numbers = [format_duration(quantile(latencies, share)) for share in (0.5, 0.99, 1)]
         p99.append(quantile(latencies, 0.99))
         table.add_row(name, f"{len(part):,}", f"{failed:,}", f"{per_second:,.0f}", *numbers)
     console.print(table)
@@ -197,7 +197,7 @@ def main() -> int:
         claims.check("the demo ran to its end", False, f"{type(error).__name__}: {error}")
     held = sum(held for _, held, _ in claims.rows)
     console.print(
-        f"\n[bold]{held} of {len(claims.rows)} claims held[/], in {duration_text(time.monotonic() - started)}"
+        f"\n[bold]{held} of {len(claims.rows)} claims held[/], in {format_duration(time.monotonic() - started)}"
     )
     if not claims.all_held:
         return 1

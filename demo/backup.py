@@ -11,7 +11,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from demo.running import Cluster
 from quiesce import AsyncClient, Backups, Snapshots
-from quiesce.text import clock_text, size_text
+from quiesce.text import format_size, format_time_of_day
 from quiesce.v1 import backup_pb2, node_pb2
 
 
@@ -45,11 +45,11 @@ async def take_backup(cluster: Cluster, console: Console, *, node_id: int) -> Ba
     for change in status.history:
         if change.at_ms >= started * 1000:
             name = node_pb2.ServingState.Name(change.state).removeprefix("SERVING_STATE_").lower()
-            console.print(f"  {clock_text(change.at_ms)}  node {job.node_id} {name:<12} {change.reason}")
+            console.print(f"  {format_time_of_day(change.at_ms)}  node {job.node_id} {name:<12} {change.reason}")
     summary = details.summary
     console.print(
         f"  snapshot {summary.id} of node {job.node_id}: {summary.records:,} records, {summary.pages} pages,"
-        f" {summary.pages_uploaded} uploaded, {size_text(summary.bytes_uploaded)}; content {summary.content_id[:16]}"
+        f" {summary.pages_uploaded} uploaded, {format_size(summary.bytes_uploaded)}; content {summary.content_id[:16]}"
     )
     return Backup(
         summary.id,

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 
 from demo.journal import Acknowledged
 from nodes.store.schema import DatabaseSchema
-from quiesce.indexing import entries_of
-from quiesce.records.body import class_of
+from quiesce.indexing import build_index_entries
+from quiesce.records.body import validate_and_read_class
 from quiesce.rpc import open_channel
-from quiesce.rpc.tls import authorization, credentials_for
+from quiesce.rpc.tls import build_auth_metadata, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 
 Place = tuple[int, int]
@@ -31,10 +31,12 @@ class Content:
 async def read_content(address: str, database: str) -> Content:
     """Read a whole database from one node, at one index, linearizably."""
     content: Content | None = None
-    credentials = credentials_for(address)
+    credentials = resolve_credentials(address)
     async with open_channel(address, credentials) as channel:
         request = record_pb2.ScanRequest(database=database, whole_database=True)
-        async for answer in record_pb2_grpc.RecordsStub(channel).Scan(request, metadata=authorization(credentials)):
+        async for answer in record_pb2_grpc.RecordsStub(channel).Scan(
+            request, metadata=build_auth_metadata(credentials)
+        ):
             if content is None:
                 content = Content(answer.index, answer.database)
             for record in answer.records:
@@ -46,11 +48,11 @@ async def read_content(address: str, database: str) -> Content:
 async def read_entries(address: str, database: str, index_name: str) -> set[tuple[bytes, Place]]:
     """Read every entry of an index from one node, as (key, record)."""
     found: set[tuple[bytes, Place]] = set()
-    credentials = credentials_for(address)
+    credentials = resolve_credentials(address)
     async with open_channel(address, credentials) as channel:
         request = record_pb2.ScanIndexRequest(database=database, index_name=index_name)
         async for answer in record_pb2_grpc.RecordsStub(channel).ScanIndex(
-            request, metadata=authorization(credentials)
+            request, metadata=build_auth_metadata(credentials)
         ):
             found.update((entry.key, (entry.id.cluster, entry.id.position)) for entry in answer.entries)
     return found
@@ -63,12 +65,12 @@ def expected_entries(
     schema = DatabaseSchema(database)
     entries: dict[str, set[tuple[bytes, Place]]] = {index.name: set() for index in database.indexes if index.maintained}
     for place, (_, body) in records.items():
-        if place[0] not in schema.owners or (name := class_of(body, str(place))) is None:
+        if place[0] not in schema.owners or (name := validate_and_read_class(body, str(place))) is None:
             continue
-        plan = schema.plan(name)
-        values = plan.read(body)[1] if plan.read else ()
+        plan = schema.get_class_plan(name)
+        values = plan.read_fields(body)[1] if plan.read_fields else ()
         for index in plan.indexes:
-            for key in entries_of(index, values, plan.places, b"", str(place)):
+            for key in build_index_entries(index, values, plan.field_positions, b"", str(place)):
                 entries[index.name].add((key[len(index.prefix) :], place))
     return entries
 

@@ -20,7 +20,7 @@ import msgspec
 
 from demo.journal import Acknowledged, Journal, Request
 from quiesce import RID, AsyncClient
-from quiesce.client import Written
+from quiesce.client import WriteResult
 from quiesce.errors import QuiesceError
 from quiesce.records import create, decode_document, delete, update
 
@@ -100,7 +100,7 @@ class Load:
         rid, version = self._made.pop(self._random.randrange(len(self._made)))
         self._note(await self._client.write(self._database, [delete(rid, expected_version=version)]), [None])
 
-    def _note(self, answer: Written, bodies: Sequence[bytes | None]) -> None:
+    def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
         for (rid, version), body in zip(answer, bodies, strict=True):
             self.acknowledged.append(Acknowledged(answer.log_index, *rid, version, body))
 

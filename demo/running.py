@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 
-from quiesce.addresses import INTERNAL_OFFSET
+from quiesce.addresses import INTERNAL_PORT_OFFSET
 
-QUIESCE = (sys.executable, "-m", "quiesce")
+QUIESCE = (sys.executable, "-m", "quiesce_tools")
 
 
 class CommandFailed(Exception):
@@ -37,7 +37,7 @@ def free_ports(count: int) -> int:
         with contextlib.ExitStack() as held:
             try:
                 for port in range(first, first + count):
-                    for one in (port, port + INTERNAL_OFFSET):
+                    for one in (port, port + INTERNAL_PORT_OFFSET):
                         held.enter_context(socket.socket()).bind(("127.0.0.1", one))
             except OSError:
                 continue

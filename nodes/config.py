@@ -7,32 +7,32 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quiesce.addresses import (
-    client_address,
     parse_address,
     parse_cluster_id,
     parse_members,
     parse_node_address,
     parse_node_id,
+    to_client_address,
 )
-from quiesce.daemon.configuration import (
+from quiesce.errors import InvalidConfiguration
+from quiesce.text import format_size
+from quiesce_core.daemon.configuration import (
     DURATION,
     FLAG,
     LOG_KEYS,
     SECURITY_KEYS,
     SIZE,
-    Key,
-    boolean,
-    directory,
-    milliseconds,
+    ConfigKey,
+    make_duration_parser,
+    make_integer_parser,
+    parse_boolean,
+    parse_directory,
+    parse_seconds,
+    parse_size_setting,
+    parse_text,
     parse_values,
-    protection,
-    seconds,
-    size,
-    text,
-    whole,
+    resolve_certificates_directory,
 )
-from quiesce.errors import InvalidConfiguration
-from quiesce.text import size_text
 
 DEFAULT_BASE_PORT = 7100
 # A slower sender would look like one that hangs.
@@ -81,96 +81,96 @@ class NodeConfig:
     stop_grace: float
 
 
-def _path(key: str, value: object) -> Path:
+def _parse_path(key: str, value: object) -> Path:
     if isinstance(value, Path):
         return value
-    return directory(key, str(value))
+    return parse_directory(key, str(value))
 
 
-def _address(key: str, value: object) -> str:
-    return parse_address(key, text(key, value)) if value else ""
+def _parse_optional_address(key: str, value: object) -> str:
+    return parse_address(key, parse_text(key, value)) if value else ""
 
 
-def _node_address(key: str, value: object) -> str:
-    return parse_node_address(key, text(key, value)) if value else ""
+def _parse_optional_node_address(key: str, value: object) -> str:
+    return parse_node_address(key, parse_text(key, value)) if value else ""
 
 
-def _members(key: str, value: object) -> Mapping[int, str]:
+def _parse_optional_members(key: str, value: object) -> Mapping[int, str]:
     return parse_members(key, value) if value else {}
 
 
-def _join(key: str, value: object) -> tuple[str, ...]:
-    parts = value if isinstance(value, list | tuple) else text(key, value).split(",") if value else ()
-    return tuple(dict.fromkeys(client_address(parse_node_address(key, text(key, part))) for part in parts))
+def _parse_join_addresses(key: str, value: object) -> tuple[str, ...]:
+    parts = value if isinstance(value, list | tuple) else parse_text(key, value).split(",") if value else ()
+    return tuple(dict.fromkeys(to_client_address(parse_node_address(key, parse_text(key, part))) for part in parts))
 
 
-def _cluster_id(key: str, value: object) -> str:
-    found = text(key, value)
-    return parse_cluster_id(key, found) if found else ""
+def _parse_cluster_name(key: str, value: object) -> str:
+    name = parse_text(key, value)
+    return parse_cluster_id(key, name) if name else ""
 
 
-def _rate(key: str, value: object) -> int:
+def _parse_rate(key: str, value: object) -> int:
     """Return a rate in bytes per second; 0: no limit."""
-    found: int = size(key, value)
-    if 0 < found < _MIN_RATE:
-        raise InvalidConfiguration(detail=f"{key}: {value} is less than {size_text(_MIN_RATE)} per second")
-    return found
+    bytes_per_s: int = parse_size_setting(key, value)
+    if 0 < bytes_per_s < _MIN_RATE:
+        raise InvalidConfiguration(detail=f"{key}: {value} is less than {format_size(_MIN_RATE)} per second")
+    return bytes_per_s
 
 
-def _reserve(key: str, value: object) -> int | None:
-    return None if value == "" else size(key, value)
+def _parse_disk_reserve(key: str, value: object) -> int | None:
+    return None if value == "" else parse_size_setting(key, value)
 
 
 KEYS = (
-    Key("node_id", parse_node_id, None, "Id of this node. Never use an id twice in a cluster.", "ID"),
-    Key("data", _path, None, "Data directory. The node creates it.", "DIR"),
-    Key(
-        "listen", _node_address, "",
+    ConfigKey("node_id", parse_node_id, None, "Id of this node. Never use an id twice in a cluster.", "ID"),
+    ConfigKey("data", _parse_path, None, "Data directory. The node creates it.", "DIR"),
+    ConfigKey(
+        "listen", _parse_optional_node_address, "",
         "Address to listen on. Nodes use PORT+10000, or PORT of HOST:PORT@PORT.  [default: 127.0.0.1:<7100+id>]",
         "HOST:PORT",
     ),
-    Key("advertise", _node_address, "", "Address for clients and nodes (default: --listen).", "HOST:PORT"),
-    Key("metrics", _address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
-    Key("members", _members, "", "All nodes of a new cluster, with this one.", "ID=HOST:PORT,…"),
-    Key("cluster_id", _cluster_id, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
-    Key("join", _join, "", "Join a cluster, after `quiesce nodes add`.", "HOST:PORT,…"),
-    Key("promote", boolean, False, "After joining, become a voter as soon as possible.", FLAG),
-    Key("backup_priority", whole(-1000, 1000), 0, "Backups prefer the node with the highest priority.", rare=True),
-    Key("nobackup", boolean, False, "Backups do not choose this node.", FLAG),
-    Key("await_restore", boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
+    ConfigKey("advertise", _parse_optional_node_address, "", "Address for clients and nodes (default: --listen).", "HOST:PORT"),
+    ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
+    ConfigKey("members", _parse_optional_members, "", "All nodes of a new cluster, with this one.", "ID=HOST:PORT,…"),
+    ConfigKey("cluster_id", _parse_cluster_name, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
+    ConfigKey("join", _parse_join_addresses, "", "Join a cluster, after `quiesce nodes add`.", "HOST:PORT,…"),
+    ConfigKey("promote", parse_boolean, False, "After joining, become a voter as soon as possible.", FLAG),
+    ConfigKey("backup_priority", make_integer_parser(-1000, 1000), 0, "Backups prefer the node with the highest priority.", rare=True),
+    ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
+    ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
     *SECURITY_KEYS,
     *LOG_KEYS,
-    Key("tick", milliseconds(10, 10_000), "50ms", "Length of a tick of the consensus clock.", DURATION, rare=True),
-    Key("heartbeat_ticks", whole(1, 100), 2, "Ticks between two heartbeats of the leader.", rare=True),
-    Key("election_ticks", whole(2, 1000), 20, "Ticks without a leader before an election.", rare=True),
-    Key(
-        "require_leader_within", seconds, "0s",
+    ConfigKey("tick", make_duration_parser(10, 10_000), "50ms", "Length of a tick of the consensus clock.", DURATION, rare=True),
+    ConfigKey("heartbeat_ticks", make_integer_parser(1, 100), 2, "Ticks between two heartbeats of the leader.", rare=True),
+    ConfigKey("election_ticks", make_integer_parser(2, 1000), 20, "Ticks without a leader before an election.", rare=True),
+    ConfigKey(
+        "require_leader_within", parse_seconds, "0s",
         "Exit after this time without a leader (default: continue to try).", DURATION, rare=True,
     ),
-    Key("max_requests", whole(1, 1_000_000), 4096, "Maximum number of client requests at a time.", rare=True),
-    Key("max_scans", whole(1, 10_000), 64, "Maximum number of scans and queries among them.", rare=True),
-    Key(
-        "scan_stall", seconds, "60s",
+    ConfigKey("max_requests", make_integer_parser(1, 1_000_000), 4096, "Maximum number of client requests at a time.", rare=True),
+    ConfigKey("max_scans", make_integer_parser(1, 10_000), 64, "Maximum number of scans and queries among them.", rare=True),
+    ConfigKey(
+        "scan_stall", parse_seconds, "60s",
         "End a scan or query if its client reads nothing for this time.", DURATION, rare=True,
     ),
-    Key(
-        "max_lag_entries", whole(1, 1_000_000_000), 10_000,
+    ConfigKey(
+        "max_lag_entries", make_integer_parser(1, 1_000_000_000), 10_000,
         "Drain no node while a voter is more log entries behind than this.", rare=True,
     ),
-    Key(
-        "checkpoint_rate", _rate, "32MiB",
+    ConfigKey(
+        "checkpoint_rate", _parse_rate, "32MiB",
         "Maximum bytes per second that this node sends to nodes that need the whole store.", SIZE, rare=True,
     ),
-    Key(
-        "disk_reserve", _reserve, "",
+    ConfigKey(
+        "disk_reserve", _parse_disk_reserve, "",
         "Free space that the node keeps on its disk.  [default: 1GiB, or 5 % of a small disk]", SIZE,
     ),
-    Key("drain_grace", seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION, rare=True),
-    Key("stop_grace", seconds, "5s", "Time for running calls if the node stops.", DURATION, rare=True),
+    ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION, rare=True),
+    ConfigKey("stop_grace", parse_seconds, "5s", "Time for running calls if the node stops.", DURATION, rare=True),
 )  # fmt: skip
 
 
-def node_config(values: Mapping[str, object]) -> NodeConfig:
+def parse_node_config(values: Mapping[str, object]) -> NodeConfig:
     """Return the configuration for these values. Keys that are missing or None get their defaults.
 
     Raises:
@@ -188,6 +188,6 @@ def node_config(values: Mapping[str, object]) -> NodeConfig:
         )
     if parsed["election_ticks"] < 10 * parsed["heartbeat_ticks"]:
         raise InvalidConfiguration(detail="election_ticks: it must be at least ten times heartbeat_ticks")
-    parsed["certificates"] = protection(parsed)
+    parsed["certificates"] = resolve_certificates_directory(parsed)
     parsed["cluster_name"] = parsed.pop("cluster_id")
     return NodeConfig(**parsed)

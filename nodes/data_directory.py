@@ -17,44 +17,44 @@ from typing import Any
 import msgspec
 
 from quiesce.addresses import parse_members, parse_node_id
-from quiesce.durable_files import sync_directory, write_durably
 from quiesce.errors import (
     DamagedStore,
     DirectoryInUse,
     DirectoryNotEmpty,
     FileUnusable,
     InvalidConfiguration,
-    disk_failed,
+    build_disk_error,
 )
-from quiesce.snapshot import MalformedObject
-from quiesce.snapshot.containers import seal, unseal, unseal_as
-from quiesce.snapshot.history import Lineage
-from quiesce.snapshot.manifest import Ancestor
 from quiesce.v1 import node_pb2
+from quiesce_core.base.durable_files import sync_directory, write_durably
+from quiesce_core.snapshot import MalformedObject
+from quiesce_core.snapshot.containers import seal_json, unseal_json, unseal_json_as
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import Ancestor
 
 IDENTITY_FILE = "identity.json"
 # Exists until the node has met all initial members of a new cluster.
-MEETING_FILE = "meeting"
+BOOTSTRAP_FILE = "meeting"
 _FORMAT = 2
 # The format without checksum, from clusters whose members could not change. Its members are those of the configuration.
 _FORMAT_OF_FIXED_MEMBERS = 1
-_LOCK = "lock"
-_UNFINISHED = "bootstrap.unfinished"
+_LOCK_FILE = "lock"
+_UNFINISHED_MARKER = "bootstrap.unfinished"
 # Files that a bootstrap or a restore creates, and that the next attempt removes. The identity comes first: after a
 # crash during the removal, the rest must not look like a node.
-_MADE = (
+_NODE_FILES = (
     IDENTITY_FILE,
     "raft",
     "store",
     "checkpoints",
     "log_position",
     "log_position.part",
-    MEETING_FILE,
-    MEETING_FILE + ".part",
+    BOOTSTRAP_FILE,
+    BOOTSTRAP_FILE + ".part",
     IDENTITY_FILE + ".part",
 )
 # File systems create this directory at a mount point.
-_NOT_OURS = ("lost+found",)
+_IGNORED_FILES = ("lost+found",)
 
 
 class DataDirectory:
@@ -65,8 +65,8 @@ class DataDirectory:
         self.raft = path / "raft"
         self.store = path / "store"
         self.checkpoints = path / "checkpoints"
-        self._log_position = path / "log_position"
-        self._lock: int | None = None
+        self._log_position_path = path / "log_position"
+        self._lock_descriptor: int | None = None
 
     def lock(self) -> None:
         """Create the directory if it is missing, and lock it until `unlock` or the end of the process.
@@ -75,26 +75,26 @@ class DataDirectory:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
         """
-        lock = self.path / _LOCK
+        lock = self.path / _LOCK_FILE
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         except OSError as error:
-            raise disk_failed("open", self.path, error) from error
+            raise build_disk_error("open", self.path, error) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(descriptor)
             raise DirectoryInUse(path=self.path, lock=lock) from error
-        self._lock = descriptor
+        self._lock_descriptor = descriptor
 
     def unlock(self) -> None:
         """Release the lock."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock_descriptor is not None:
+            os.close(self._lock_descriptor)
+            self._lock_descriptor = None
 
-    def check_fillable(self) -> None:
+    def check_empty_or_unfinished(self) -> None:
         """Check that a new node can be created here: the directory is empty, or an earlier attempt was not finished.
 
         Raises:
@@ -102,59 +102,59 @@ class DataDirectory:
             DiskFailed: it cannot be read.
         """
         try:
-            found = {entry.name for entry in self.path.iterdir()} if self.path.exists() else set()
+            names = {entry.name for entry in self.path.iterdir()} if self.path.exists() else set()
         except OSError as error:
-            raise disk_failed("reading", self.path, error) from error
-        if _UNFINISHED not in found and found - {_LOCK, *_NOT_OURS}:
+            raise build_disk_error("reading", self.path, error) from error
+        if _UNFINISHED_MARKER not in names and names - {_LOCK_FILE, *_IGNORED_FILES}:
             raise DirectoryNotEmpty(path=self.path)
 
-    def begin(self) -> None:
+    def begin_initialization(self) -> None:
         """Start to create a node. First remove what an unfinished attempt has left.
 
         Raises:
             DirectoryNotEmpty: there are files that do not come from an unfinished attempt.
             DiskFailed: the disk reported an error.
         """
-        self.check_fillable()
+        self.check_empty_or_unfinished()
         try:
-            (self.path / _UNFINISHED).touch()
+            (self.path / _UNFINISHED_MARKER).touch()
             sync_directory(self.path)
-            for name in _MADE:
-                made = self.path / name
-                if made.is_dir():
-                    shutil.rmtree(made)
+            for name in _NODE_FILES:
+                leftover = self.path / name
+                if leftover.is_dir():
+                    shutil.rmtree(leftover)
                 else:
-                    made.unlink(missing_ok=True)
+                    leftover.unlink(missing_ok=True)
         except OSError as error:
-            raise disk_failed("bootstrap", self.path, error) from error
+            raise build_disk_error("bootstrap", self.path, error) from error
 
-    def discard(self) -> None:
+    def discard_contents(self) -> None:
         """Empty the directory of a node that never took part in a cluster. After a crash, the next start finishes this.
 
         Raises:
             DiskFailed: the disk reported an error.
         """
         try:
-            (self.path / _UNFINISHED).touch()
+            (self.path / _UNFINISHED_MARKER).touch()
             sync_directory(self.path)
         except OSError as error:
-            raise disk_failed("discard", self.path, error) from error
-        self.begin()
-        self.finished()
+            raise build_disk_error("discard", self.path, error) from error
+        self.begin_initialization()
+        self.finish_initialization()
 
-    def finished(self) -> None:
+    def finish_initialization(self) -> None:
         """Record that the node is complete, after its identity was written.
 
         Raises:
             DiskFailed: the disk reported an error.
         """
         try:
-            (self.path / _UNFINISHED).unlink(missing_ok=True)
+            (self.path / _UNFINISHED_MARKER).unlink(missing_ok=True)
             sync_directory(self.path)
         except OSError as error:
-            raise disk_failed("fsync", self.path, error) from error
+            raise build_disk_error("fsync", self.path, error) from error
 
-    def checkpoint_epochs(self) -> list[int]:
+    def list_checkpoint_epochs(self) -> list[int]:
         """Return the epochs of all checkpoints in the directory, ascending."""
         try:
             return sorted(int(entry.name) for entry in self.checkpoints.iterdir() if entry.name.isdigit())
@@ -168,7 +168,7 @@ class DataDirectory:
         """
         shutil.rmtree(self.checkpoints / str(epoch), ignore_errors=True)
 
-    def checkpoint(self, epoch: int) -> tuple[Path, node_pb2.CheckpointPosition] | None:
+    def find_checkpoint(self, epoch: int) -> tuple[Path, node_pb2.CheckpointPosition] | None:
         """Return the checkpoint of an epoch and its log position, or None if there is none."""
         path = self.checkpoints / str(epoch)
         try:
@@ -187,13 +187,13 @@ class DataDirectory:
             MalformedObject: the file is damaged.
         """
         try:
-            content = self._log_position.read_bytes()
+            content = self._log_position_path.read_bytes()
         except OSError:
             return None
-        if not content or (found := unseal(content)).pop("boot", "") != _boot_id():
+        if not content or (document := unseal_json(content)).pop("boot", "") != _read_boot_id():
             return None
         try:
-            return node_pb2.CheckpointPosition(**found)
+            return node_pb2.CheckpointPosition(**document)
         except (TypeError, ValueError) as error:
             raise MalformedObject(str(error)) from error
 
@@ -204,16 +204,16 @@ class DataDirectory:
             DiskFailed: the disk reported an error.
         """
         content = {field.name: getattr(position, field.name) for field in position.DESCRIPTOR.fields}
-        part = self._log_position.with_name(self._log_position.name + ".part")
+        temporary_path = self._log_position_path.with_name(self._log_position_path.name + ".part")
         try:
             # An fsync would delay the commands that follow the checkpoint.
-            part.write_bytes(seal({**content, "boot": _boot_id()}))
-            part.replace(self._log_position)
+            temporary_path.write_bytes(seal_json({**content, "boot": _read_boot_id()}))
+            temporary_path.replace(self._log_position_path)
         except OSError as error:
-            raise disk_failed("writing", self._log_position, error) from error
+            raise build_disk_error("writing", self._log_position_path, error) from error
 
 
-def _boot_id() -> str:
+def _read_boot_id() -> str:
     """Return an id that changes when the machine is started, or "" if the system has none."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -222,7 +222,7 @@ def _boot_id() -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class NodeIdentity:
     """The identity of a node.
 
     `members` has the addresses by node id, including this node, from the time when the node was created. They are used
@@ -242,9 +242,9 @@ class Identity:
     ancestors: tuple[Ancestor, ...] = ()
 
     @classmethod
-    def of(
+    def from_lineage(
         cls, node_id: int, lineage: Lineage, members: Mapping[int, str], configured: Mapping[int, str] | None = None
-    ) -> Identity:
+    ) -> NodeIdentity:
         """Return the identity of a new node of a cluster."""
         return cls(node_id, lineage.cluster_id, members, configured or {}, False, lineage.name, lineage.ancestors)
 
@@ -254,7 +254,7 @@ class Identity:
         return Lineage(self.cluster_id, self.cluster_name or self.cluster_id, self.ancestors)
 
 
-def read_identity(directory: Path) -> Identity | None:
+def read_identity(directory: Path) -> NodeIdentity | None:
     """Return the identity in a data directory, or None if the directory holds no complete node.
 
     Raises:
@@ -262,24 +262,24 @@ def read_identity(directory: Path) -> Identity | None:
     """
     path = directory / IDENTITY_FILE
     try:
-        found = _unsealed(path.read_bytes())
+        document = _decode_identity_file(path.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise disk_failed("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=str(error)) from error
     try:
-        identity = _parsed(path, found)
+        identity = _parse_identity(path, document)
     except (KeyError, TypeError, AttributeError, InvalidConfiguration, msgspec.ValidationError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
-    awaits_id = identity.cluster_name and (directory / MEETING_FILE).exists()
+    awaits_id = identity.cluster_name and (directory / BOOTSTRAP_FILE).exists()
     if identity.node_id not in identity.members or not (identity.cluster_id or awaits_id):
         raise DamagedStore(path=path, detail="the cluster id is missing, or this node is missing in the members")
     return identity
 
 
-def identity_of(directory: Path) -> Identity:
+def require_identity(directory: Path) -> NodeIdentity:
     """Return the identity in a data directory.
 
     Raises:
@@ -292,19 +292,21 @@ def identity_of(directory: Path) -> Identity:
     return identity
 
 
-def _parsed(path: Path, found: Mapping[str, Any]) -> Identity:
-    if found["format"] not in (_FORMAT, _FORMAT_OF_FIXED_MEMBERS):
-        raise DamagedStore(path=path, detail=f"format {found['format']} is not known to this version")
-    members = parse_members("members", found["members"])
-    node_id, cluster_id = parse_node_id("node_id", found["node_id"]), str(found["cluster_id"])
-    if found["format"] == _FORMAT_OF_FIXED_MEMBERS:
-        return Identity(node_id, cluster_id, members, members)
-    configured, removed = parse_members("configured", found["configured"]), found["removed"] is True
-    ancestors = msgspec.convert(found.get("ancestors", ()), tuple[Ancestor, ...])
-    return Identity(node_id, cluster_id, members, configured, removed, str(found.get("cluster_name", "")), ancestors)
+def _parse_identity(path: Path, document: Mapping[str, Any]) -> NodeIdentity:
+    if document["format"] not in (_FORMAT, _FORMAT_OF_FIXED_MEMBERS):
+        raise DamagedStore(path=path, detail=f"format {document['format']} is not known to this version")
+    members = parse_members("members", document["members"])
+    node_id, cluster_id = parse_node_id("node_id", document["node_id"]), str(document["cluster_id"])
+    if document["format"] == _FORMAT_OF_FIXED_MEMBERS:
+        return NodeIdentity(node_id, cluster_id, members, members)
+    configured, removed = parse_members("configured", document["configured"]), document["removed"] is True
+    ancestors = msgspec.convert(document.get("ancestors", ()), tuple[Ancestor, ...])
+    return NodeIdentity(
+        node_id, cluster_id, members, configured, removed, str(document.get("cluster_name", "")), ancestors
+    )
 
 
-def write_identity(directory: Path, identity: Identity) -> None:
+def write_identity(directory: Path, identity: NodeIdentity) -> None:
     """Write the identity atomically: after a crash, the file has either its old or its new content.
 
     Raises:
@@ -320,44 +322,48 @@ def write_identity(directory: Path, identity: Identity) -> None:
         "configured": {str(node): address for node, address in sorted(identity.configured.items())},
         "removed": identity.removed,
     }
-    write_durably(directory / IDENTITY_FILE, seal(content))
+    write_durably(directory / IDENTITY_FILE, seal_json(content))
 
 
-def _unsealed(data: bytes) -> Any:
+def _decode_identity_file(data: bytes) -> Any:
     """Return the contents of the file. Only the first format has no checksum."""
     try:
-        return unseal(data)
+        return unseal_json(data)
     except MalformedObject:
-        found = json.loads(data)
-        if isinstance(found, dict) and found.get("format") == _FORMAT_OF_FIXED_MEMBERS and "checksum" not in found:
-            return found
+        document = json.loads(data)
+        if (
+            isinstance(document, dict)
+            and document.get("format") == _FORMAT_OF_FIXED_MEMBERS
+            and "checksum" not in document
+        ):
+            return document
         raise
 
 
-class MeetingRecord(msgspec.Struct, frozen=True):
+class BootstrapRecord(msgspec.Struct, frozen=True):
     """The initial members that a node has answered, and the cluster ids that it has named to them."""
 
     answered: frozenset[int]
     cluster_ids: tuple[str, ...] = ()
 
 
-def read_meeting(directory: Path) -> MeetingRecord | None:
+def read_bootstrap_record(directory: Path) -> BootstrapRecord | None:
     """Return what a node has answered to the other initial members, or None if it takes part in the cluster.
 
     Raises:
         DamagedStore, DiskFailed: the record cannot be read.
     """
-    path = directory / MEETING_FILE
+    path = directory / BOOTSTRAP_FILE
     try:
-        return unseal_as(MeetingRecord, path.read_bytes())
+        return unseal_json_as(BootstrapRecord, path.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise disk_failed("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
 
 
-def write_meeting(directory: Path, record: MeetingRecord) -> None:
+def write_bootstrap_record(directory: Path, record: BootstrapRecord) -> None:
     """Record what a node has answered to the other initial members. Raises DiskFailed."""
-    write_durably(directory / MEETING_FILE, seal(record))
+    write_durably(directory / BOOTSTRAP_FILE, seal_json(record))

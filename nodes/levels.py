@@ -1,6 +1,6 @@
 """The level of the cluster, which says what may be in its log. It rises when all members support the next level.
 
-To add a kind of command, raise `LEVEL` and add the kind to `_LEVELS`. See docs/decisions/0068.
+To add a kind of command, raise `LEVEL` and add the kind to `_COMMAND_LEVELS`. See docs/decisions/0068.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CHECKSUMS_LEVEL = 3
 # From this level on, all members fold case with the same tables, and `ci` indexes are rebuilt.
 UNICODE_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
-_LEVELS = {
+_COMMAND_LEVELS = {
     "hold_level": 2,
     "append_audit_entries": 2,
     "compute_checksums": CHECKSUMS_LEVEL,
@@ -29,48 +29,48 @@ _LEVELS = {
 }
 
 
-def next_level(present: ClusterLevel, members: Collection[int], supported: Mapping[int, int]) -> int:
+def compute_next_level(current: ClusterLevel, member_ids: Collection[int], supported_levels: Mapping[int, int]) -> int:
     """Return the level that the cluster should have.
 
     Args:
-        present: the level that it has.
-        members: the ids of all members, including learners.
-        supported: the highest level that each connected member supports. A member that is missing may come back with
-            the previous version.
+        current: the level that it has.
+        member_ids: the ids of all members, including learners.
+        supported_levels: the highest level that each connected member supports. A member that is missing may come back
+            with the previous version.
     """
-    if present.held or not members or not supported.keys() >= set(members):
-        return present.level
-    return max(present.level, min(supported[node] for node in members))
+    if current.held or not member_ids or not supported_levels.keys() >= set(member_ids):
+        return current.level
+    return max(current.level, min(supported_levels[node] for node in member_ids))
 
 
-def needed_level(command: Command) -> int:
+def get_required_level(command: Command) -> int:
     """Return the level that a node needs to apply a command."""
-    return max(command.level, command.raise_level.level, _LEVELS.get(command.WhichOneof("command") or "", 0))
+    return max(command.level, command.raise_level.level, _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0))
 
 
-def check_level(command: Command, present: ClusterLevel) -> None:
+def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:
     """Set the level of a command, and check that the cluster has it. `raise_level` needs the level that it sets.
 
     Raises:
         LevelTooLow: an older member may be unable to apply the command.
     """
-    command.level = needed_level(command)
-    if command.level > present.level and not command.HasField("raise_level"):
-        raise LevelTooLow(level=present.level, needed=command.level)
+    command.level = get_required_level(command)
+    if command.level > cluster_level.level and not command.HasField("raise_level"):
+        raise LevelTooLow(level=cluster_level.level, needed=command.level)
 
 
-def check_supported(present: ClusterLevel) -> None:
+def check_level_supported(cluster_level: ClusterLevel) -> None:
     """Check that this version can be a member of a cluster.
 
     Raises:
         NodeBelowLevel: the level of the cluster is higher than this version supports.
     """
-    if present.level > LEVEL:
-        raise NodeBelowLevel(supported=LEVEL, level=present.level, version=present.version)
+    if cluster_level.level > LEVEL:
+        raise NodeBelowLevel(supported=LEVEL, level=cluster_level.level, version=cluster_level.version)
 
 
-def raised(present: ClusterLevel, to: ClusterLevel) -> ClusterLevel:
+def apply_level_raise(current: ClusterLevel, target: ClusterLevel) -> ClusterLevel:
     """Return the level after the command `raise_level`. It changes nothing if an operator was faster."""
-    if present.held or to.level <= present.level:
-        return present
-    return ClusterLevel(level=to.level, version=to.version)
+    if current.held or target.level <= current.level:
+        return current
+    return ClusterLevel(level=target.level, version=target.version)

@@ -16,79 +16,81 @@ from typing import Any
 import structlog
 
 from nodes.config import NodeConfig
-from nodes.data_directory import DataDirectory, Identity, identity_of
-from nodes.membership.addresses import initial_members
-from nodes.service.requests import Context, start_refusing
-from nodes.service.serving import Serving
+from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
+from nodes.membership.addresses import resolve_initial_members
+from nodes.service.requests import Context, start_rejecting_server
+from nodes.service.serving import GateState
 from quiesce import __version__
-from quiesce.addresses import client_address, format_members, parse_node_address
+from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.errors import AwaitingRestore, DirectoryInUse, InvalidConfiguration, InvalidRequest
-from quiesce.paths import shared_repository
-from quiesce.rpc import Server
-from quiesce.snapshot.manifest import LATEST
+from quiesce.rpc import RpcServer
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.snapshot.manifest import LATEST
 
-_REPORT_S = 0.2
+_REPORT_INTERVAL_S = 0.2
 # Loads a snapshot into the data directory. It calls `progress`, which raises an error to stop the load.
-Load = Callable[[Identity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
+LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
 # Time for the last message of the stream to reach the caller.
 _GRACE_S = 2.0
 _log = structlog.get_logger("restore")
 
 
-async def await_restore(
-    config: NodeConfig, data: DataDirectory, server: Server, stop: asyncio.Event
-) -> Identity | None:
+async def serve_until_restored(
+    config: NodeConfig, data: DataDirectory, server: RpcServer, stop: asyncio.Event
+) -> NodeIdentity | None:
     """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first."""
     service = RestoringService(
         node_id=config.node_id,
-        address=client_address(config.advertise),
+        address=to_client_address(config.advertise),
         data=data.path,
         version=__version__,
-        load=_loader(config, data),
+        load=_build_snapshot_loader(config, data),
         cluster_name=config.cluster_name,
         started_ms=clock_ms(),
     )
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_refusing(server, AwaitingRestore(node_id=config.node_id))
+    await start_rejecting_server(server, AwaitingRestore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
-    ends: list[asyncio.Future[Any]] = [stopped, service.restored]
-    await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+    stop_conditions: list[asyncio.Future[Any]] = [stopped, service.restored]
+    await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
     await server.stop(_GRACE_S)
     if not service.restored.done():
         return None
     # The stored identity also has what comes from the snapshot: the ancestors, and perhaps the name.
-    identity = identity_of(data.path)
+    identity = require_identity(data.path)
     _log.info("restored", cluster_id=identity.cluster_id, members=format_members(identity.members))
     return identity
 
 
-def _loader(config: NodeConfig, data: DataDirectory) -> Load:
-    from nodes.offline.restore import restore_into
-    from quiesce.repository import open_repository
-    from quiesce.repository.protection import Protection
+def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
+    from nodes.offline.restore import restore_node
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.protection import Protection
 
-    def load(
-        identity: Identity, request: node_pb2.RestoreNodeRequest, progress: Callable[[node_pb2.RestoreProgress], None]
+    def load_snapshot(
+        identity: NodeIdentity,
+        request: node_pb2.RestoreNodeRequest,
+        on_progress: Callable[[node_pb2.RestoreProgress], None],
     ) -> object:
         # With other members in its configuration, the node could not start after the restore.
-        initial_members(identity, config.members)
-        return restore_into(
+        resolve_initial_members(identity, config.members)
+        return restore_node(
             data.path,
             open_repository(request.repository, expected=Protection.from_message(request.protection)),
             request.snapshot_id,
             identity.node_id,
             identity.cluster_id,
             identity.members,
-            progress,
+            on_progress,
             exclusions=request.exclusions,
             cluster_name=config.cluster_name,
         )
 
-    return load
+    return load_snapshot
 
 
 class RestoringService(node_pb2_grpc.NodeServicer):
@@ -107,11 +109,11 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         address: str,
         data: Path,
         version: str,
-        load: Load,
+        load: LoadSnapshot,
         started_ms: int,
         cluster_name: str = "",
     ) -> None:
-        self.restored: asyncio.Future[Identity] = asyncio.get_running_loop().create_future()
+        self.restored: asyncio.Future[NodeIdentity] = asyncio.get_running_loop().create_future()
         self._node_id = node_id
         self._address = address
         self._data = data
@@ -123,7 +125,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
         """Return a status that says that the node waits for a snapshot."""
-        state = int(Serving.AWAITING_RESTORE)
+        state = int(GateState.AWAITING_RESTORE)
         change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")  # type: ignore[arg-type]
         return node_pb2.NodeStatus(
             node_id=self._node_id,
@@ -139,41 +141,41 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self, request: node_pb2.RestoreNodeRequest, _context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
-        identity = restored_identity(self._node_id, request)
+        identity = parse_restore_identity(self._node_id, request)
         if self._loading or self.restored.done():
             raise DirectoryInUse(path=self._data, lock="another restore")
         self._loading = True
         latest = node_pb2.RestoreProgress(node_id=self._node_id)
         cancelled = threading.Event()
 
-        def progress(report: node_pb2.RestoreProgress) -> None:
+        def record_progress(report: node_pb2.RestoreProgress) -> None:
             nonlocal latest
             latest = report
             if cancelled.is_set():
                 raise RestoreCancelled
 
-        work = asyncio.ensure_future(asyncio.to_thread(self._load, identity, request, progress))
-        work.add_done_callback(lambda work: self._loaded(work, identity))
+        load_task = asyncio.ensure_future(asyncio.to_thread(self._load, identity, request, record_progress))
+        load_task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
         try:
-            while not (await asyncio.wait([work], timeout=_REPORT_S))[0]:
-                yield _report(self._node_id, latest)
-            work.result()
-            yield _report(self._node_id, latest, done=True)
+            while not (await asyncio.wait([load_task], timeout=_REPORT_INTERVAL_S))[0]:
+                yield _build_progress_report(self._node_id, latest)
+            load_task.result()
+            yield _build_progress_report(self._node_id, latest, done=True)
         finally:
             cancelled.set()
 
-    def _loaded(self, work: asyncio.Future[object], identity: Identity) -> None:
+    def _on_load_finished(self, load_task: asyncio.Future[object], identity: NodeIdentity) -> None:
         self._loading = False
-        error = None if work.cancelled() else work.exception()
+        error = None if load_task.cancelled() else load_task.exception()
         if error is not None:
             _log.warning("restore failed", error=str(error), kind=type(error).__name__)
-        elif not work.cancelled() and not self.restored.done():
+        elif not load_task.cancelled() and not self.restored.done():
             self.restored.set_result(identity)
 
-    async def _refuse(self, _request: Any, _context: Context) -> Any:
+    async def _refuse_call(self, _request: Any, _context: Context) -> Any:
         raise AwaitingRestore(node_id=self._node_id)
 
-    refuse: Any = _refuse
+    refuse: Any = _refuse_call
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = refuse
     GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse
@@ -184,7 +186,7 @@ class RestoreCancelled(Exception):
     """The caller of Restore has gone. Raised in the loading thread."""
 
 
-def restored_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> Identity:
+def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> NodeIdentity:
     """Return the identity that this node will have.
 
     Raises:
@@ -193,7 +195,7 @@ def restored_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> Ide
     """
     if not request.repository or not request.snapshot_id or not request.cluster_id:
         raise InvalidRequest(detail="the repository, the snapshot id or the cluster id is missing")
-    shared_repository(request.repository)
+    resolve_shared_repository(request.repository)
     if request.snapshot_id == LATEST:
         # Each node would resolve `latest` itself, and two nodes could find different snapshots.
         raise InvalidRequest(detail="`latest` is not the id of a snapshot; the coordinator looks it up")
@@ -202,14 +204,16 @@ def restored_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> Ide
     except InvalidConfiguration as error:
         raise InvalidRequest(detail=error.fields["detail"]) from error
     if node_id not in members:
-        known = ", ".join(map(str, sorted(members))) or "empty"
-        raise InvalidRequest(detail=f"node {node_id} is not among the members, {known}")
+        member_ids = ", ".join(map(str, sorted(members))) or "empty"
+        raise InvalidRequest(detail=f"node {node_id} is not among the members, {member_ids}")
     if len(members) != len(request.members) or len(set(members.values())) != len(members) or 0 in members:
         raise InvalidRequest(detail="two members have the same id or address, or one has no id")
-    return Identity(node_id, request.cluster_id, members)
+    return NodeIdentity(node_id, request.cluster_id, members)
 
 
-def _report(node_id: int, progress: node_pb2.RestoreProgress, *, done: bool = False) -> node_pb2.RestoreProgress:
+def _build_progress_report(
+    node_id: int, progress: node_pb2.RestoreProgress, *, done: bool = False
+) -> node_pb2.RestoreProgress:
     report = node_pb2.RestoreProgress()
     report.CopyFrom(progress)
     report.node_id, report.done = node_id, done

@@ -54,7 +54,7 @@ __all__ = [
 ]
 
 # The names that are not from `quiesce.client`.
-_HOMES = {
+_MODULE_BY_NAME = {
     **dict.fromkeys(("DuplicateKey", "NotApplied", "OutcomeUnknown", "QuiesceError", "StaleVersion"), "errors"),
     **dict.fromkeys(
         ("RID", "Document", "Record", "create", "delete", "expect", "expect_free_key", "update"), "records"
@@ -69,5 +69,5 @@ def __getattr__(name: str) -> Any:
 
         return version("quiesce")
     if name in __all__:
-        return getattr(importlib.import_module(f"quiesce.{_HOMES.get(name, 'client')}"), name)
+        return getattr(importlib.import_module(f"quiesce.{_MODULE_BY_NAME.get(name, 'client')}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -14,10 +14,10 @@ from ipaddress import ip_address
 from quiesce.errors import InvalidConfiguration
 from quiesce.unicode import is_printable, strip_spaces
 
-INTERNAL_OFFSET = 10_000
+INTERNAL_PORT_OFFSET = 10_000
 _MAX_PORT = 65_535
 # Characters that separate addresses and members in a list.
-_NOT_IN_HOSTS = frozenset(" ,=@")
+_FORBIDDEN_HOST_CHARACTERS = frozenset(" ,=@")
 
 
 def parse_address(key: str, text: str) -> str:
@@ -28,9 +28,15 @@ def parse_address(key: str, text: str) -> str:
     """
     host, colon, port = strip_spaces(text).rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
-    if not colon or not host or (":" in host and not bracketed) or not is_printable(host) or set(host) & _NOT_IN_HOSTS:
+    if (
+        not colon
+        or not host
+        or (":" in host and not bracketed)
+        or not is_printable(host)
+        or set(host) & _FORBIDDEN_HOST_CHARACTERS
+    ):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is not host:port")
-    return f"{host}:{_port(key, text, port)}"
+    return f"{host}:{_parse_port(key, text, port)}"
 
 
 def parse_node_address(key: str, text: str) -> str:
@@ -39,36 +45,36 @@ def parse_node_address(key: str, text: str) -> str:
     Raises:
         InvalidConfiguration: the address is malformed, or its internal port must be given. The error names `key`.
     """
-    outer, at, internal = strip_spaces(text).partition("@")
-    address = parse_address(key, outer)
+    client_part, separator, internal_text = strip_spaces(text).partition("@")
+    address = parse_address(key, client_part)
     port = int(address.rpartition(":")[2])
-    default = port + INTERNAL_OFFSET
-    if not at and default > _MAX_PORT:
+    default_port = port + INTERNAL_PORT_OFFSET
+    if not separator and default_port > _MAX_PORT:
         raise InvalidConfiguration(
-            detail=f"{key}: the internal port of `{text}` would be {port} + {INTERNAL_OFFSET}, which is no port. "
+            detail=f"{key}: the internal port of `{text}` would be {port} + {INTERNAL_PORT_OFFSET}, which is no port. "
             f"Add another one: {address}@PORT"
         )
-    chosen = _port(key, text, internal) if at else default
-    if chosen == port:
+    internal_port = _parse_port(key, text, internal_text) if separator else default_port
+    if internal_port == port:
         raise InvalidConfiguration(detail=f"{key}: `{text}` has the same port for clients and for nodes")
-    return address if chosen == default else f"{address}@{chosen}"
+    return address if internal_port == default_port else f"{address}@{internal_port}"
 
 
-def client_address(address: str) -> str:
+def to_client_address(address: str) -> str:
     """Return the part of a node's address that clients use: `host:port`."""
     return address.partition("@")[0]
 
 
-def internal_address(address: str) -> str:
+def to_internal_address(address: str) -> str:
     """Return where the other nodes reach a node: `host:port` with its internal port."""
-    outer, _, internal = address.partition("@")
-    host, _, port = outer.rpartition(":")
-    return f"{host}:{internal or int(port) + INTERNAL_OFFSET}"
+    client_part, _, internal_port = address.partition("@")
+    host, _, port = client_part.rpartition(":")
+    return f"{host}:{internal_port or int(port) + INTERNAL_PORT_OFFSET}"
 
 
-def _port(key: str, text: str, port: str) -> int:
-    digits = port.isascii() and port.isdigit() and len(port) <= len(str(_MAX_PORT))
-    if not digits or not 0 < int(port) <= _MAX_PORT:
+def _parse_port(key: str, text: str, port: str) -> int:
+    is_numeric = port.isascii() and port.isdigit() and len(port) <= len(str(_MAX_PORT))
+    if not is_numeric or not 0 < int(port) <= _MAX_PORT:
         raise InvalidConfiguration(
             detail=f"{key}: port {port} in `{text}` is not valid; a port is a number from 1 to {_MAX_PORT}"
         )
@@ -126,15 +132,15 @@ def parse_members(key: str, value: object) -> dict[int, str]:
                 raise InvalidConfiguration(detail=f"{key}: `{part}` is not id=host:port")
             pairs.append((node, address))
     members: dict[int, str] = {}
-    taken = set[str]()
+    used_endpoints = set[str]()
     for node, text in pairs:
         node_id, address = parse_node_id(key, node), parse_node_address(key, text)
         if node_id in members:
             raise InvalidConfiguration(detail=f"{key}: node {node_id} is listed twice")
-        for one in (client_address(address), internal_address(address)):
-            if one in taken:
-                raise InvalidConfiguration(detail=f"{key}: two nodes would use {one}")
-            taken.add(one)
+        for endpoint in (to_client_address(address), to_internal_address(address)):
+            if endpoint in used_endpoints:
+                raise InvalidConfiguration(detail=f"{key}: two nodes would use {endpoint}")
+            used_endpoints.add(endpoint)
         members[node_id] = address
     return dict(sorted(members.items()))
 

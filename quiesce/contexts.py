@@ -32,7 +32,7 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 # The context that always exists. It has the addresses of `quiesce up`.
 LOCAL = "local"
-_UP = ClusterContext(cluster="127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103", coordinator="127.0.0.1:7100")
+_LOCAL_CONTEXT = ClusterContext(cluster="127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103", coordinator="127.0.0.1:7100")
 
 
 class Contexts(msgspec.Struct, forbid_unknown_fields=True):
@@ -43,24 +43,24 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
     contexts: dict[str, ClusterContext] = {}
 
     @property
-    def used(self) -> str:
+    def current_name(self) -> str:
         """The name of the current context."""
         return self.current or LOCAL
 
-    def all(self) -> dict[str, ClusterContext]:
+    def get_all(self) -> dict[str, ClusterContext]:
         """Return all contexts by name. The user may replace `local`."""
-        return {LOCAL: _UP, **self.contexts}
+        return {LOCAL: _LOCAL_CONTEXT, **self.contexts}
 
     def find(self, name: str) -> ClusterContext:
         """Return a context. Raises UnknownContext."""
-        if name not in self.all():
+        if name not in self.get_all():
             from quiesce.errors import UnknownContext
 
-            raise UnknownContext(context=name, known=", ".join(sorted(self.all())))
-        return self.all()[name]
+            raise UnknownContext(context=name, known=", ".join(sorted(self.get_all())))
+        return self.get_all()[name]
 
 
-def contexts_file() -> Path:
+def get_contexts_path() -> Path:
     """Return the path of the file."""
     directory = Path(os.environ.get("XDG_CONFIG_HOME", ""))
     if not directory.is_absolute():
@@ -75,48 +75,48 @@ def read_contexts() -> Contexts:
     Raises:
         FileUnusable: it cannot be read, or is damaged. The error names the line.
     """
-    file = contexts_file()
+    file = get_contexts_path()
     try:
-        found = msgspec.convert(json.loads(file.read_text()), Contexts)
+        contexts = msgspec.convert(json.loads(file.read_text()), Contexts)
     except (FileNotFoundError, NotADirectoryError):
         # The home of many system users is /dev/null.
         return Contexts()
     except OSError as error:
-        raise _unusable(file, error.strerror or str(error)) from None
+        raise _build_file_error(file, error.strerror or str(error)) from None
     except json.JSONDecodeError as error:
-        raise _unusable(file, f"line {error.lineno}, column {error.colno}: {error.msg}") from None
+        raise _build_file_error(file, f"line {error.lineno}, column {error.colno}: {error.msg}") from None
     except ValueError as error:
         # Invalid UTF-8, or another structure.
-        raise _unusable(file, str(error)) from None
-    if found.used not in found.all():
-        raise _unusable(file, f"`current` is `{found.current}`, and there is no such context")
-    return found
+        raise _build_file_error(file, str(error)) from None
+    if contexts.current_name not in contexts.get_all():
+        raise _build_file_error(file, f"`current` is `{contexts.current}`, and there is no such context")
+    return contexts
 
 
 _preferred = ""
 
 
 def prefer_context(name: str) -> None:
-    """Let `context_of` return this context if several have the same address. Empty: the current one."""
+    """Let `find_context_by_address` return this context if several have the same address. Empty: the current one."""
     global _preferred  # noqa: PLW0603 - the option `--context` applies to all clients of a command
     _preferred = name
 
 
-def context_of(addresses: str) -> tuple[str, ClusterContext] | None:
+def find_context_by_address(addresses: str) -> tuple[str, ClusterContext] | None:
     """Return the name and the context of a cluster or coordinator, given some of its addresses; None if there is none.
 
     The preferred context comes first, and the built-in `local` last. Raises FileUnusable.
     """
-    found, wanted = read_contexts(), set(addresses.split(","))
-    first = _preferred or found.used
-    for name in sorted(found.all(), key=lambda name: (name != first, name not in found.contexts)):
-        context = found.all()[name]
-        if not wanted.isdisjoint(f"{context.cluster},{context.coordinator}".split(",")):
+    contexts, address_set = read_contexts(), set(addresses.split(","))
+    preferred_name = _preferred or contexts.current_name
+    for name in sorted(contexts.get_all(), key=lambda name: (name != preferred_name, name not in contexts.contexts)):
+        context = contexts.get_all()[name]
+        if not address_set.isdisjoint(f"{context.cluster},{context.coordinator}".split(",")):
             return name, context
     return None
 
 
-def _unusable(file: Path, detail: str) -> FileUnusable:
+def _build_file_error(file: Path, detail: str) -> FileUnusable:
     # Imported here, because the errors take 60 ms to import and most commands find the file in order.
     from quiesce.errors import FileUnusable
 
@@ -129,15 +129,15 @@ def write_contexts(contexts: Contexts) -> None:
     Raises:
         FileUnusable: the file cannot be written.
     """
-    file = contexts_file()
-    part = file.with_name(f"{file.name}.{os.getpid()}")
+    file = get_contexts_path()
+    temp_path = file.with_name(f"{file.name}.{os.getpid()}")
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        part.touch(mode=0o600)
-        with part.open("wb") as stream:
+        temp_path.touch(mode=0o600)
+        with temp_path.open("wb") as stream:
             stream.write(msgspec.json.format(msgspec.json.encode(contexts), indent=2) + b"\n")
             stream.flush()
             os.fsync(stream.fileno())
-        part.replace(file)
+        temp_path.replace(file)
     except OSError as error:
-        raise _unusable(file, error.strerror or str(error)) from None
+        raise _build_file_error(file, error.strerror or str(error)) from None

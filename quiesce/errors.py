@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC
 from typing import Any, ClassVar
 
-from quiesce.text import duration_text, time_text
+from quiesce.text import format_duration, format_time
 
 
 class Status(enum.IntEnum):
@@ -115,8 +115,8 @@ class QuiesceError(Exception):
     ) -> None:
         """Set the attributes of an error from the arguments of its class statement. The others are inherited."""
         exit_code = exit_code or (_EXIT_CODES[status] if status else None)
-        given = {"status": status, "exit_code": exit_code, "scope": scope, "retryable": retryable}
-        for name, value in given.items():
+        overrides = {"status": status, "exit_code": exit_code, "scope": scope, "retryable": retryable}
+        for name, value in overrides.items():
             if value is not None:
                 setattr(cls, name, value)
 
@@ -150,7 +150,7 @@ class _Message(string.Formatter):
         if form == "duration":
             # Another program may have sent the error.
             with contextlib.suppress(ValueError, OverflowError):
-                return duration_text(float(str(value)))
+                return format_duration(float(str(value)))
         return str(value)
 
 
@@ -263,7 +263,7 @@ def denies_change(error: QuiesceError) -> bool:
 
 
 @contextlib.contextmanager
-def after_change(change: str, *, happened: bool = True) -> Iterator[None]:
+def wrap_errors_after_change(change: str, *, happened: bool = True) -> Iterator[None]:
     """Run the steps that follow a change. Their errors must not tell the caller that nothing was changed.
 
     Args:
@@ -455,9 +455,9 @@ class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
         return super().message()
 
 
-def lease_in_use(node_id: int, owner: str, reason: str, expires_ms: int) -> LeaseInUse:
+def build_lease_in_use_error(node_id: int, owner: str, reason: str, expires_ms: int) -> LeaseInUse:
     """Return the error that names the owner of a lease, and when the lease ends in Unix milliseconds."""
-    expires = time_text(expires_ms, UTC)
+    expires = format_time(expires_ms, UTC)
     return LeaseInUse(node_id=node_id, owner=owner, reason=reason, expires=expires, expires_ms=expires_ms)
 
 
@@ -754,10 +754,10 @@ class DirectoryLost(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=E
     """
 
 
-def disk_failed(operation: str, path: object, error: OSError) -> DiskFailed:
+def build_disk_error(operation: str, path: object, error: OSError) -> DiskFailed:
     """Return the error for an `operation` that failed on the disk."""
-    kind = DiskOutOfSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
-    return kind(operation=operation, path=path, detail=error.strerror or error)
+    error_class = DiskOutOfSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
+    return error_class(operation=operation, path=path, detail=error.strerror or error)
 
 
 class LogRolledBack(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
@@ -942,27 +942,27 @@ class ExportsDiffer(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=E
     """{left} and {right} are different. Differences: {count}."""
 
 
-def all_errors() -> list[type[QuiesceError]]:
+def list_error_classes() -> list[type[QuiesceError]]:
     """Return every error class, by name."""
 
-    def below(cls: type[QuiesceError]) -> list[type[QuiesceError]]:
-        return [cls, *(found for sub in cls.__subclasses__() for found in below(sub))]
+    def collect_subclasses(cls: type[QuiesceError]) -> list[type[QuiesceError]]:
+        return [cls, *(descendant for subclass in cls.__subclasses__() for descendant in collect_subclasses(subclass))]
 
-    return sorted(set(below(QuiesceError)), key=lambda cls: cls.__name__)
+    return sorted(set(collect_subclasses(QuiesceError)), key=lambda cls: cls.__name__)
 
 
 @functools.cache
-def _by_reason() -> dict[str, type[QuiesceError]]:
-    return {cls.reason(): cls for cls in all_errors()}
+def _index_errors_by_reason() -> dict[str, type[QuiesceError]]:
+    return {cls.reason(): cls for cls in list_error_classes()}
 
 
-def from_reason(reason: str, fields: dict[str, str], *, retryable: bool = False) -> QuiesceError:
+def build_error_from_reason(reason: str, fields: dict[str, str], *, retryable: bool = False) -> QuiesceError:
     """Rebuild an error that came over the wire.
 
     If the reason is unknown, because the server is newer, the result is a plain QuiesceError. Only then `retryable` is
     used.
     """
-    if (cls := _by_reason().get(reason)) is not None:
+    if (cls := _index_errors_by_reason().get(reason)) is not None:
         return cls(**fields)
     error = QuiesceError(detail=f"{reason} {fields}")
     error.retryable = retryable

@@ -19,14 +19,14 @@ WINDOW_BYTES = 4 * MEBIBYTE
 MESSAGE_BYTES = 24 * MEBIBYTE
 GET_IDS = 10_000
 # The requests in one call of `Combine`.
-COMBINED_REQUESTS = 128
+BATCHED_REQUESTS = 128
 # Requests of one client that are on their way: reads, and as many changes. If a client sent more after a pause of the
 # cluster, their time would be over before it could read the answers, and it would repeat all of them for ever.
 CLIENT_REQUESTS = 1_024
 # The answer to one get or lookup in such a call. It needs no place among the large answers, which others may hold.
-COMBINED_ANSWER_BYTES = 32 << 10
+BATCHED_RESPONSE_BYTES = 32 << 10
 # The records of one get. A lookup stops at this size, and reports that its answer is truncated.
-ANSWER_BYTES = 16 * MEBIBYTE
+READ_RESPONSE_BYTES = 16 * MEBIBYTE
 # Seconds until an open view of the store ends, even if it is in use. An open view keeps deleted data on the disk.
 VIEW_S = 24 * 3_600
 # Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.
@@ -48,13 +48,13 @@ COPY_WAIT_DAYS = 7
 AUDIT_ENTRIES = 100_000
 AUDIT_DAYS = 90
 # The entries that a daemon keeps while the cluster has no leader, and the kinds of refused calls that it counts apart.
-AUDIT_WAITING = 1_000
+AUDIT_PENDING_ENTRIES = 1_000
 AUDIT_SOURCES = 100
 # The regular expression of a property counts as this many bytes of the definition.
 PATTERN_BYTES = 8 << 10
 # Existing records that one log entry adds to new indexes. Each takes 3 to 6 µs on every node, and
 # writes wait meanwhile.
-INDEXED_AT_ONCE = 2_000
+INDEX_BUILD_BATCH_RECORDS = 2_000
 # The id of a request that can be repeated safely.
 REQUEST_ID_CHARACTERS = 100
 
@@ -69,7 +69,7 @@ OUTCOMES_BYTES = 256 * MEBIBYTE
 # The size of a request, for methods that are not in REQUEST_BYTES_OF.
 REQUEST_BYTES = MEBIBYTE // 4
 # Methods whose requests carry data.
-REQUEST_BYTES_OF = {
+REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
     "/quiesce.v1.Records/Lookup": 4 * MEBIBYTE,
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
@@ -98,13 +98,13 @@ OPEN_CALLS = 4_096
 # Calls of WatchDrain that wait at one node. They count towards OPEN_CALLS.
 DRAIN_WATCHES = 2_048
 # The requests that calls of `Combine` carry at the same time.
-OPEN_COMBINED = 16_384
+OPEN_BATCHED_REQUESTS = 16_384
 # Requests that are read at the same time. Further ones wait in the callers' gRPC. Each may take MESSAGE_BYTES.
-READ_AT_ONCE = 8
+RECEIVE_SLOTS = 8
 # The same for one connection, so that a few connections cannot take all places with requests that never come.
-READ_AT_ONCE_OF_ONE = 2
+RECEIVE_SLOTS_PER_CONNECTION = 2
 # The same for connections that recently had a late request, so that they do not delay the others.
-READ_AT_ONCE_DOUBTED = 2
+RECEIVE_SLOTS_SUSPECT = 2
 # Late requests: they are large, the network is slow, or they never come.
 LATE_REQUESTS = 4
 # Calls that stream requests and are open at the same time: imports and reflection.
@@ -112,9 +112,9 @@ REQUEST_STREAMS = 14
 # The memory that a server may need for all requests that have not fully arrived.
 REQUESTS_MEMORY = 1_024 * MEBIBYTE
 # Answers to reads of more than a quarter of a mebibyte, from their creation until they are sent.
-LARGE_ANSWERS = 4
+LARGE_RESPONSES = 4
 # All answers that are being sent, except for small ones. Each takes three times its size during this time.
-ANSWERS_BYTES = 64 * MEBIBYTE
+IN_FLIGHT_RESPONSES_BYTES = 64 * MEBIBYTE
 
 # --- the internal port of a node
 
@@ -142,7 +142,7 @@ HTTP_REQUEST_S = 120
 HTTP_HEADER_BYTES = 64 << 10
 HTTP_BODY_BYTES = RECORD_BYTES
 # One answer, except for exports.
-HTTP_ANSWER_BYTES = 32 * MEBIBYTE
+HTTP_RESPONSE_BYTES = 32 * MEBIBYTE
 # The bodies and answers of all open requests together. A byte of a body counts 32 times: decoded JSON is larger.
 HTTP_MEMORY_BYTES = 512 * MEBIBYTE
 # Statements that run at the same time, for HTTP and again for gRPC. Further ones wait.
@@ -214,7 +214,7 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
 ]
 
 
-def counted_operations(batch: Sequence[Operation]) -> int:
+def count_operations(batch: Sequence[Operation]) -> int:
     """Return the number of operations that BATCH_OPERATIONS limits. Each record of a fill counts as one.
 
     If the batch itself already exceeds the limit, this is the length of the batch.

@@ -1,8 +1,8 @@
 """Amounts, sizes and times as users write and read them, and text that is safe to print.
 
 Drain reasons, names in manifests and records may contain escape sequences. These could clear the screen, rename the
-window or hide a line. `Output` and the daemons' logs pass all text through `printable` or `one_line`, so commands need
-not escape it.
+window or hide a line. `Output` and the daemons' logs pass all text through `escape_control_characters` or
+`escape_to_single_line`, so commands need not escape it.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ DAY_MS = 24 * 3_600_000
 _MAX_MS = 365_000 * DAY_MS
 _MAX_BYTES = (1 << 63) - 1
 _UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "m": 60_000, "h": 3_600_000, "d": DAY_MS, "w": 7 * DAY_MS}
-_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
+_DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|min|m|h|d|w)\s*")
 # The ends of plural nouns, and those of their singular. The first that fits counts.
 _SINGULAR = {"ies": "y", "sses": "ss", "xes": "x", "s": ""}
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
-def milliseconds(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> int:
+def parse_duration_ms(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> int:
     """Return the milliseconds of a duration such as `500ms`, `1h30m`, `1w` or `3 min 20 s`.
 
     A number without a unit is refused, because people expect different units.
@@ -31,39 +31,39 @@ def milliseconds(text: str, minimum: int = 0, maximum: int = _MAX_MS) -> int:
     Raises:
         ValueError: the text is not a duration, or the duration is outside the limits.
     """
-    found = list(_PART.finditer(text.strip()))
-    if not found or "".join(match[0] for match in found) != text.strip():
+    matches = list(_DURATION_PART.finditer(text.strip()))
+    if not matches or "".join(match[0] for match in matches) != text.strip():
         raise ValueError(f"`{text}` is not a duration. Examples: 500ms, 30s, 1h30m, 7d")
-    value = sum(float(match[1]) * _UNITS_MS[match[2]] for match in found)
+    value = sum(float(match[1]) * _UNITS_MS[match[2]] for match in matches)
     if not minimum <= value <= maximum:
-        limits = f"{exact_duration_text(minimum)} and {exact_duration_text(maximum)}"
+        limits = f"{format_exact_duration(minimum)} and {format_exact_duration(maximum)}"
         raise ValueError(f"`{text}` is not between {limits}")
     return round(value)
 
 
-def size_bytes(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Return the bytes of a size such as `800`, `50M` (10^6) or `50MiB` (2^20). ValueError if it is invalid."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
         raise ValueError(f"`{text}` is not a size. Examples: 50M, 64MiB")
-    step = 1024 if found[3] else 1000
-    value = float(found[1]) * float(step ** " kmgt".index(found[2].lower() or " "))
+    base = 1024 if match[3] else 1000
+    value = float(match[1]) * float(base ** " kmgt".index(match[2].lower() or " "))
     if value > _MAX_BYTES:
         raise ValueError(f"`{text}` is larger than any disk")
     return round(value)
 
 
-def duration_text(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a measured duration with about three digits: `4.5 ms`, `1.64 s`, `3 min 20 s` or `2 d 5 h`."""
     if seconds < 0.9995:
         return f"{round(seconds * 1000, 3):.3g} ms" if seconds > 0 else "0 s"
     if seconds < 59.95:
         return f"{seconds:.3g} s"
-    return " ".join(exact_duration_text(round(seconds) * 1000).split()[:4])
+    return " ".join(format_exact_duration(round(seconds) * 1000).split()[:4])
 
 
-def exact_duration_text(value_ms: int) -> str:
-    """Return a duration that somebody has set, such as `1 h 30 min`. `milliseconds` accepts the text."""
+def format_exact_duration(value_ms: int) -> str:
+    """Return a duration that somebody has set, such as `1 h 30 min`. `parse_duration_ms` accepts the text."""
     parts = []
     for unit in ("d", "h", "min", "s", "ms"):
         count, value_ms = divmod(value_ms, _UNITS_MS[unit])
@@ -71,24 +71,24 @@ def exact_duration_text(value_ms: int) -> str:
     return " ".join(parts) or "0 s"
 
 
-def ago_text(age_ms: int) -> str:
+def format_age(age_ms: int) -> str:
     """Return how long ago something was, in its largest unit, such as `3 h ago`."""
-    count, unit, *_ = exact_duration_text(max(age_ms, 0) // 1000 * 1000).split()
+    count, unit, *_ = format_exact_duration(max(age_ms, 0) // 1000 * 1000).split()
     return f"{count} {unit} ago"
 
 
-def size_text(size: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Return a number of bytes, such as `512 B` or `4.5 MiB`."""
-    if size < 1023.5:
-        return f"{size:.0f} B"
+    if size_bytes < 1023.5:
+        return f"{size_bytes:.0f} B"
     for unit in ("KiB", "MiB", "GiB"):
-        size /= 1024
-        if size < 1023.95:
-            return f"{size:.1f} {unit}"
-    return f"{size / 1024:,.1f} TiB"
+        size_bytes /= 1024
+        if size_bytes < 1023.95:
+            return f"{size_bytes:.1f} {unit}"
+    return f"{size_bytes / 1024:,.1f} TiB"
 
 
-def amount(value: float, unit: str = "") -> str:
+def format_amount(value: float, unit: str = "") -> str:
     """Return an amount with its unit, such as `12,345 records` or `1 record`. Bytes are shown as KiB, MiB and so on.
 
     Args:
@@ -96,14 +96,21 @@ def amount(value: float, unit: str = "") -> str:
         unit: its unit in the plural.
     """
     if unit == "bytes":
-        return size_text(value)
+        return format_size(value)
     number = f"{value:,.0f}"
     if number == "1":
-        unit = next((unit.removesuffix(end) + one for end, one in _SINGULAR.items() if unit.endswith(end)), unit)
+        unit = next(
+            (
+                unit.removesuffix(plural_suffix) + singular_suffix
+                for plural_suffix, singular_suffix in _SINGULAR.items()
+                if unit.endswith(plural_suffix)
+            ),
+            unit,
+        )
     return f"{number} {unit}".rstrip()
 
 
-def nodes_text(ids: Collection[int]) -> str:
+def format_node_ids(ids: Collection[int]) -> str:
     """Return node ids as text: `node 2`, or `nodes 1, 3`."""
     return f"node{'s' if len(ids) > 1 else ''} {', '.join(map(str, sorted(ids)))}"
 
@@ -113,32 +120,32 @@ def clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def time_text(unix_ms: int, zone: tzinfo | None = None) -> str:
+def format_time(unix_ms: int, zone: tzinfo | None = None) -> str:
     """Return date, time and offset as psql prints them, such as `2026-12-18 19:30:00+01`; `-` for 0.
 
     Without a zone it is the local time of this process. A daemon must give one, because its users are elsewhere.
     """
-    return _shown(unix_ms, zone, "seconds") if unix_ms else "-"
+    return _format_datetime(unix_ms, zone, "seconds") if unix_ms else "-"
 
 
-def clock_text(unix_ms: int) -> str:
+def format_time_of_day(unix_ms: int) -> str:
     """Return the local time of day, such as `19:30:00.125+01`."""
-    return _shown(unix_ms, None, "milliseconds").rpartition(" ")[2]
+    return _format_datetime(unix_ms, None, "milliseconds").rpartition(" ")[2]
 
 
-def rfc3339(unix_ms: int) -> str | None:
+def format_rfc3339(unix_ms: int) -> str | None:
     """Return a time for programs, such as `2026-12-18T18:30:00.125Z`; None for 0."""
-    if not unix_ms or (moment := _moment(unix_ms)) is None:
+    if not unix_ms or (timestamp := _to_datetime(unix_ms)) is None:
         return None
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _shown(unix_ms: int, zone: tzinfo | None, precision: str) -> str:
-    moment = _moment(unix_ms, zone)
-    return moment.isoformat(" ", precision).removesuffix(":00") if moment else f"{unix_ms} ms"
+def _format_datetime(unix_ms: int, zone: tzinfo | None, precision: str) -> str:
+    timestamp = _to_datetime(unix_ms, zone)
+    return timestamp.isoformat(" ", precision).removesuffix(":00") if timestamp else f"{unix_ms} ms"
 
 
-def _moment(unix_ms: int, zone: tzinfo | None = UTC) -> datetime | None:
+def _to_datetime(unix_ms: int, zone: tzinfo | None = UTC) -> datetime | None:
     """Return a time in a zone; None if it is out of range, because another machine may have sent it."""
     try:
         # `fromtimestamp` refuses more values than this addition.
@@ -152,20 +159,20 @@ def _moment(unix_ms: int, zone: tzinfo | None = UTC) -> datetime | None:
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Replace control characters by escapes such as `\u001b`. Line feeds and tabs stay.
 
     The escapes are those of JSON, so a JSON document keeps its meaning.
     """
-    return _UNSAFE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def one_line(text: str) -> str:
+def escape_to_single_line(text: str) -> str:
     """Escape text for one cell of a table or one line of a log. Line feeds and tabs are escaped as well."""
-    return printable(text).replace("\n", "\\n").replace("\t", "\\t")
+    return escape_control_characters(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
-def protection_text(encrypted: bool, lock_days: int) -> str:
+def format_protection(encrypted: bool, lock_days: int) -> str:
     """Return the protection of a repository, such as `encrypted, locked for 30 days`."""
-    locks = f"locked for {amount(lock_days, 'days')}" if lock_days else "not locked"
+    locks = f"locked for {format_amount(lock_days, 'days')}" if lock_days else "not locked"
     return f"{'encrypted' if encrypted else 'not encrypted'}, {locks}"

@@ -20,10 +20,10 @@ _LONGEST_ESCAPE = 10
 
 def fold_case(text: str) -> str:
     """Return the full case folding of a text, like `str.casefold`."""
-    return text.lower() if text.isascii() else text.translate(_mapping(tables.CASE_FOLDING))
+    return text.lower() if text.isascii() else text.translate(_decode_mapping(tables.CASE_FOLDING))
 
 
-def lower_case(text: str) -> str:
+def to_lower_case(text: str) -> str:
     """Return a text in lower case, like `str.lower`.
 
     In a text with a character that is not printable, the capital sigma stays. Its lower case depends on its neighbours,
@@ -32,51 +32,51 @@ def lower_case(text: str) -> str:
     if text.isascii():
         return text.lower()
     if "Σ" not in text:
-        return text.translate(_mapping(tables.LOWER_CASE))
+        return text.translate(_decode_mapping(tables.LOWER_CASE))
     if not is_printable(text):
-        return "Σ".join(part.translate(_mapping(tables.LOWER_CASE)) for part in text.split("Σ"))
-    return _final_sigma().sub(r"\1ς", text).translate(_mapping(tables.LOWER_CASE))
+        return "Σ".join(part.translate(_decode_mapping(tables.LOWER_CASE)) for part in text.split("Σ"))
+    return _compile_final_sigma_regex().sub(r"\1ς", text).translate(_decode_mapping(tables.LOWER_CASE))
 
 
-def upper_case(text: str) -> str:
+def to_upper_case(text: str) -> str:
     """Return a text in upper case, like `str.upper`."""
-    return text.upper() if text.isascii() else text.translate(_mapping(tables.UPPER_CASE))
+    return text.upper() if text.isascii() else text.translate(_decode_mapping(tables.UPPER_CASE))
 
 
 def is_printable(text: str) -> bool:
     """Return whether all characters are printable, like `str.isprintable`. Those of later Unicode versions are not."""
-    return text.isprintable() if text.isascii() else _printable().fullmatch(text) is not None
+    return text.isprintable() if text.isascii() else _compile_printable_regex().fullmatch(text) is not None
 
 
 def strip_spaces(text: str) -> str:
     """Return a text without the white space at its ends, like `str.strip`."""
-    return text.strip(_spaces())
+    return text.strip(_decode_space_characters())
 
 
 def split_at_spaces(text: str) -> list[str]:
     """Return the words of a text, like `str.split`."""
-    return re.findall(f"[^{_spaces()}]+", text)
+    return re.findall(f"[^{_decode_space_characters()}]+", text)
 
 
-def ascii_digits(text: str) -> str:
+def to_ascii_digits(text: str) -> str:
     """Return a text with 0 to 9 instead of the decimal digits of other scripts."""
-    return text if text.isascii() else text.translate(_mapping(tables.DIGITS))
+    return text if text.isascii() else text.translate(_decode_mapping(tables.DIGITS))
 
 
-def digit_class() -> str:
+def build_digit_regex() -> str:
     """Return a regular expression for a decimal digit of any script."""
-    return f"[0-9{''.join(map(chr, _mapping(tables.DIGITS)))}]"
+    return f"[0-9{''.join(map(chr, _decode_mapping(tables.DIGITS)))}]"
 
 
-def space_class() -> str:
+def build_space_regex() -> str:
     """Return a regular expression for a character of white space."""
-    return f"[{_spaces()}]"
+    return f"[{_decode_space_characters()}]"
 
 
-def short_repr(value: object, length: int) -> str:
-    """Return the `repr` of a text, list or map. More than `length` characters are cut, and end with `…`."""
-    text = _ESCAPE.sub(_unescape_printable, ascii(value)[: (length + 1) * _LONGEST_ESCAPE])
-    return text if len(text) <= length else text[: length - 1] + "…"
+def format_short_repr(value: object, max_length: int) -> str:
+    """Return the `repr` of a text, list or map. More than `max_length` characters are cut, and end with `…`."""
+    text = _ESCAPE.sub(_unescape_printable, ascii(value)[: (max_length + 1) * _LONGEST_ESCAPE])
+    return text if len(text) <= max_length else text[: max_length - 1] + "…"
 
 
 def _unescape_printable(escape: re.Match[str]) -> str:
@@ -87,7 +87,7 @@ def _unescape_printable(escape: re.Match[str]) -> str:
 
 
 @cache
-def _mapping(table: str) -> dict[int, str]:
+def _decode_mapping(table: str) -> dict[int, str]:
     mapping = {}
     for run in table.split():
         first, last, step, start, *rest = (int(number, 16) for number in re.split("[-/:+]", run))
@@ -96,26 +96,26 @@ def _mapping(table: str) -> dict[int, str]:
     return mapping
 
 
-def _ranges(table: str) -> list[tuple[int, int]]:
+def _decode_ranges(table: str) -> list[tuple[int, int]]:
     return [(int(first, 16), int(last, 16)) for first, last in (item.split("-") for item in table.split())]
 
 
-def _character_class(table: str) -> str:
-    return "[" + "".join(rf"\U{first:08x}-\U{last:08x}" for first, last in _ranges(table)) + "]"
+def _build_character_class(table: str) -> str:
+    return "[" + "".join(rf"\U{first:08x}-\U{last:08x}" for first, last in _decode_ranges(table)) + "]"
 
 
 @cache
-def _spaces() -> str:
-    return "".join(chr(code) for first, last in _ranges(tables.SPACES) for code in range(first, last + 1))
+def _decode_space_characters() -> str:
+    return "".join(chr(code) for first, last in _decode_ranges(tables.SPACES) for code in range(first, last + 1))
 
 
 @cache
-def _printable() -> re.Pattern[str]:
-    return re.compile(_character_class(tables.PRINTABLE) + "*+")
+def _compile_printable_regex() -> re.Pattern[str]:
+    return re.compile(_build_character_class(tables.PRINTABLE) + "*+")
 
 
 @cache
-def _final_sigma() -> re.Pattern[str]:
+def _compile_final_sigma_regex() -> re.Pattern[str]:
     """Return the condition Final_Sigma of the Unicode Standard, table 3-17."""
-    cased, ignorable = _character_class(tables.CASED), _character_class(tables.CASE_IGNORABLE)
+    cased, ignorable = _build_character_class(tables.CASED), _build_character_class(tables.CASE_IGNORABLE)
     return re.compile(f"({cased}{ignorable}*+)Σ(?!{ignorable}*+{cased})")

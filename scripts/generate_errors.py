@@ -6,7 +6,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from quiesce.errors import ExitCode, NotApplied, QuiesceError, all_errors  # noqa: E402
+from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes  # noqa: E402
 
 TARGET = ROOT / "docs" / "errors.md"
 
@@ -57,7 +57,7 @@ def row(error: type[QuiesceError]) -> str:
 
 def render() -> str:
     codes = "\n".join(f"| {code} | {code.meaning} |" for code in ExitCode)
-    return HEAD.format(codes=codes, errors="\n".join(map(row, all_errors())))
+    return HEAD.format(codes=codes, errors="\n".join(map(row, list_error_classes())))
 
 
 def main() -> int:

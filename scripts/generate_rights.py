@@ -1,4 +1,4 @@
-"""Writes docs/rights.md from proto/ and quiesce/rpc/access.py. With --check, only checks if the file is up to date."""
+"""Writes docs/rights.md from proto/ and quiesce_core/server/access.py. With --check, only checks if the file is up to date."""
 
 import importlib
 import pkgutil
@@ -9,12 +9,12 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 import quiesce.v1  # noqa: E402
-from quiesce.rpc.access import ROLES, needed_right, right_name  # noqa: E402
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, Right, Role  # noqa: E402
+from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
 
 TARGET = ROOT / "docs" / "rights.md"
 HEAD = """\
-<!-- Written by `make proto` from proto/ and quiesce/rpc/access.py. Change it there. -->
+<!-- Written by `make proto` from proto/ and quiesce_core/server/access.py. Change it there. -->
 # Roles and rights
 
 What each role may do, and the right that each method needs. `access.proto` describes the rights. To create users, see
@@ -48,20 +48,20 @@ def methods() -> list[str]:
 
 
 def render() -> str:
-    names = {role: Role.Name(role).removeprefix("ROLE_").lower() for role in ROLES}
+    names = {role: Role.Name(role).removeprefix("ROLE_").lower() for role in ROLE_RIGHTS}
     rights = [one for one in Right.values() if one > RIGHT_CONNECT]
     roles = [
         f"| {names[role]} | " + " | ".join("yes" if one in held else "" for one in rights) + " |"
-        for role, held in ROLES.items()
+        for role, held in ROLE_RIGHTS.items()
     ]
     rows = []
     for method in methods():
-        needed = needed_right(method)
-        may = ", ".join(names[role] for role, held in ROLES.items() if needed in held)
+        needed = get_required_right(method)
+        may = ", ".join(names[role] for role, held in ROLE_RIGHTS.items() if needed in held)
         who = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(needed, may or "daemons only")
-        rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {right_name(needed)} | {who} |")
+        rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {format_right(needed)} | {who} |")
     return HEAD.format(
-        rights=" | ".join(map(right_name, rights)), lines="---|" * len(rights), roles="\n".join(roles),
+        rights=" | ".join(map(format_right, rights)), lines="---|" * len(rights), roles="\n".join(roles),
         methods="\n".join(rows),
     )  # fmt: skip
 

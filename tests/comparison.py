@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-from quiesce.orientdb.compare import DatabaseContent, Differences, compare_databases, exported_content
-from quiesce.orientdb.record_text import ExportedRecord
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import ScanResponse
+from quiesce_core.orientdb.compare import DatabaseContent, Differences, compare_databases, read_export_content
+from quiesce_core.orientdb.record_text import ExportedRecord
 
 
 class ScanClient(Protocol):
@@ -31,5 +31,5 @@ async def compare_with_database(path: Path, client: ScanClient, database: str) -
         for one in answer.records
     )
     found = Differences()
-    compare_databases(found, exported_content(path), DatabaseContent(definition, records))
+    compare_databases(found, read_export_content(path), DatabaseContent(definition, records))
     return found

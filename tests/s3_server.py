@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from botocore.session import get_session
 
-from coordinator.child import free_port
+from quiesce_core.daemon.child_process import find_free_port
 from tests.paths import program
 
 KEY, SECRET = "quiesce-tests", "a secret that only tests use"
@@ -30,7 +30,7 @@ class S3Server:
         self._program = program
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
-        self.port = free_port()
+        self.port = find_free_port()
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
     def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:

@@ -1,6 +1,6 @@
 """The effects that a backup job requests, their answers, and the other inputs of the job. Pure.
 
-An answer carries the `ticket` of its effect. Answers that the job no longer waits for are ignored, except that a
+An answer carries the `request_id` of its effect. Answers that the job no longer waits for are ignored, except that a
 lease granted too late is released.
 """
 
@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from coordinator.backup.model import BackupSize, ClientImpact, ClientLatency, Failure, SnapshotPosition
-from coordinator.backup.replicas import ClusterSurvey, Judgement, ReplicaContentId, judge
+from coordinator.backup.model import BackupSize, ClientImpact, ClientLatency, JobFailure, SnapshotPosition
+from coordinator.backup.replicas import ClusterSurvey, ReplicaComparison, ReplicaContentId, compare_replicas
 
 
 @dataclass(frozen=True, slots=True)
 class BackupEffect:
     """Something to do under the lease of `epoch`; 0: no lease was granted yet."""
 
-    ticket: int
+    request_id: int
     epoch: int
 
 
@@ -166,21 +166,21 @@ class Abort(BackupEffect):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """An effect has finished. `Progressed`, `CheckpointRead` and `Paced` arrive while it still runs."""
+class EffectResponse:
+    """An effect has finished. `SnapshotProgressed`, `CheckpointRead` and `ImpactReported` arrive while it still runs."""
 
-    ticket: int
+    request_id: int
 
 
 @dataclass(frozen=True, slots=True)
-class RepositoryReady(Answer):
+class RepositoryReady(EffectResponse):
     """The repository exists and is writable, except for the nodes in `refused`."""
 
-    refused: tuple[tuple[int, Failure], ...] = ()
+    refused: tuple[tuple[int, JobFailure], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Surveyed(Answer):
+class ClusterSurveyed(EffectResponse):
     """The cluster was surveyed. `snapshot_id` is a new id for the next attempt."""
 
     survey: ClusterSurvey
@@ -188,14 +188,14 @@ class Surveyed(Answer):
 
 
 @dataclass(frozen=True, slots=True)
-class Transferred(Answer):
+class LeadershipTransferred(EffectResponse):
     """Another node is the leader now."""
 
     leader_id: int
 
 
 @dataclass(frozen=True, slots=True)
-class Acquired(Answer):
+class LeaseAcquired(EffectResponse):
     """The lease was granted."""
 
     epoch: int
@@ -204,41 +204,41 @@ class Acquired(Answer):
 
 
 @dataclass(frozen=True, slots=True)
-class Drained(Answer):
+class ReplicaDrained(EffectResponse):
     """The replica is drained."""
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointProposed(Answer):
+class CheckpointProposed(EffectResponse):
     """The checkpoint command is in the log."""
 
     log_position: SnapshotPosition
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpointed(Answer):
+class CheckpointReady(EffectResponse):
     """The replica has the checkpoint at the log position."""
 
 
 @dataclass(frozen=True, slots=True)
-class Progressed(Answer):
+class SnapshotProgressed(EffectResponse):
     """The snapshot worker has made progress."""
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointRead(Answer):
+class CheckpointRead(EffectResponse):
     """The replica's checkpoint was read completely, so the replica need not be drained any longer."""
 
 
 @dataclass(frozen=True, slots=True)
-class Paced(Answer):
+class ImpactReported(EffectResponse):
     """The impact on clients so far. It does not count as progress."""
 
     clients: ClientImpact
 
 
 @dataclass(frozen=True, slots=True)
-class Taken(Answer):
+class SnapshotUploaded(EffectResponse):
     """All pages are in the repository. `draft` is the draft of the manifest."""
 
     draft: bytes
@@ -250,32 +250,34 @@ class Taken(Answer):
     size: BackupSize | None = None
     # From the draft.
     checksum: str = ""
-    reread_why: str = ""
+    reread_reason: str = ""
     trusted_base: bool = False
     # Set if there is no draft, because the records of the replica do not match its checksums.
-    mismatch: Failure | None = None
+    mismatch: JobFailure | None = None
     # Further lines for the job's history.
     notes: tuple[str, ...] = ()
 
-    def judge(self, node_id: int) -> Judgement:
+    def compare_with_replicas(self, node_id: int) -> ReplicaComparison:
         """Compare the snapshot, which node `node_id` has made, with the other replicas."""
-        return judge(node_id, self.content_id, self.replica_content_ids, self.checksum, trusted_base=self.trusted_base)
+        return compare_replicas(
+            node_id, self.content_id, self.replica_content_ids, self.checksum, trusted_base=self.trusted_base
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Renewed(Answer):
+class LeaseRenewed(EffectResponse):
     """The lease was renewed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moved(Answer):
+class LeaseMoved(EffectResponse):
     """The lease has moved to `node_id`."""
 
     node_id: int
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseFound(Answer):
+class LeaseFound(EffectResponse):
     """The lease that the job holds, whichever coordinator acquired it; epoch 0: none. `snapshot_id` is a new id."""
 
     epoch: int
@@ -285,14 +287,14 @@ class LeaseFound(Answer):
 
 
 @dataclass(frozen=True, slots=True)
-class TakenOver(Answer):
+class LeaseTakenOver(EffectResponse):
     """This coordinator has taken over the lease."""
 
     fence: int
 
 
 @dataclass(frozen=True, slots=True)
-class Settled(Answer):
+class PublicationSettled(EffectResponse):
     """Whether the snapshot was published. If not, it never will be, and `snapshot_id` is a new id."""
 
     published: bool
@@ -300,25 +302,25 @@ class Settled(Answer):
 
 
 @dataclass(frozen=True, slots=True)
-class Published(Answer):
+class SnapshotPublished(EffectResponse):
     """The manifest is in the repository."""
 
 
 @dataclass(frozen=True, slots=True)
-class Released(Answer):
+class LeaseReleased(EffectResponse):
     """The lease was released, or had already ended."""
 
 
 @dataclass(frozen=True, slots=True)
-class Returned(Answer):
+class ReplicaServing(EffectResponse):
     """The replica serves clients again."""
 
 
 @dataclass(frozen=True, slots=True)
-class EffectFailed(Answer):
+class EffectFailed(EffectResponse):
     """An effect has failed."""
 
-    failure: Failure
+    failure: JobFailure
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,17 +329,17 @@ class TimePassed:
 
 
 @dataclass(frozen=True, slots=True)
-class Cancel:
+class CancelRequested:
     """A request to end the job."""
 
-    why: str = "requested by a client"
+    reason: str = "requested by a client"
 
 
 @dataclass(frozen=True, slots=True)
-class JournalLost:
+class RecordingFailed:
     """The job's state can no longer be recorded."""
 
-    failure: Failure
+    failure: JobFailure
 
 
-JobInput = Answer | TimePassed | Cancel | JournalLost
+JobInput = EffectResponse | TimePassed | CancelRequested | RecordingFailed

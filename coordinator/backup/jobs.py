@@ -12,33 +12,31 @@ from collections.abc import Callable, Sequence
 import msgspec
 import structlog
 
-from coordinator.backup.cluster import survey
+from coordinator.backup.cluster import survey_cluster
 from coordinator.backup.effects import BackupEffect
-from coordinator.backup.histories import Histories
-from coordinator.backup.machine import begin, resume
+from coordinator.backup.lineage import LineageChecker
+from coordinator.backup.machine import begin_job, resume_job
 from coordinator.backup.model import (
     MAX_LEASE_MS,
     MIN_LEASE_MS,
     BackupJob,
     BackupRequest,
     BackupStep,
-    Failure,
+    ClockReading,
+    JobFailure,
+    JobOutcome,
     JobTimeouts,
-    Moment,
-    Verdict,
-    check_budget,
-    failed_last,
-    owner_of,
+    build_lease_owner,
+    check_latency_budget,
+    find_recently_failed_nodes,
 )
-from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, candidates, drain_of
+from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, drain_from_message, rank_candidates
 from coordinator.backup.runner import BackupRunner
-from coordinator.documents import StoredDocument, json_class
-from coordinator.leadership import Leadership
-from coordinator.repositories import Repositories
-from coordinator.runs import RunHistory
+from coordinator.repositories.access import Repositories
+from coordinator.state.documents import StoredDocument, define_json_class
+from coordinator.state.leadership import Leadership
+from coordinator.state.runs import RunHistory
 from quiesce.client import AsyncClient
-from quiesce.daemon import traces
-from quiesce.daemon.traces import Span
 from quiesce.errors import (
     BackupFailed,
     InvalidRequest,
@@ -54,21 +52,23 @@ from quiesce.errors import (
 )
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.v1.backup_pb2 import CreateBackupRequest, PreviewBackupRequest
+from quiesce_core.daemon import traces
+from quiesce_core.daemon.traces import Span
 
 log = structlog.get_logger()
 
-JOBS = json_class("Job", BackupJob, key_of=lambda job: job.id)
+JOBS = define_json_class("Job", BackupJob, get_key=lambda job: job.id)
 # How many ended jobs are kept.
-KEPT = 1_000
+MAX_ENDED_JOBS = 1_000
 RECOVER_PAUSE_S = 1.0
-READY_S = 5.0
+READY_TIMEOUT_S = 5.0
 # A caller that sees the end of a job should also find it in the list. Wait for the record, but not longer than this.
-FLUSH_S = 5.0
+FLUSH_TIMEOUT_S = 5.0
 # A coordinator that stops shortens its lease to this time. The next coordinator can take the lease over until then.
 HAND_OVER_MS = 10_000
 
 
-class Jobs:
+class BackupJobManager:
     """Starts, shows, cancels and resumes jobs.
 
     Args:
@@ -76,7 +76,7 @@ class Jobs:
         repositories: the repositories.
         timeouts: time limits of jobs, and the default length of a lease.
         clock: returns the time.
-        new_snapshot_id: creates a snapshot id.
+        build_snapshot_id: creates a snapshot id.
         addresses: the addresses of the cluster, for messages.
         leadership: whether this coordinator runs the jobs.
     """
@@ -87,15 +87,15 @@ class Jobs:
         client: AsyncClient,
         repositories: Repositories,
         timeouts: JobTimeouts,
-        clock: Callable[[], Moment],
+        clock: Callable[[], ClockReading],
         new_snapshot_id: Callable[[], str],
         addresses: str,
         leadership: Leadership,
     ) -> None:
         self._client = client
         self._nodes = client.admin
-        self._history = RunHistory(client, JOBS, kept=KEPT)
-        self.histories = Histories(client, self._history, repositories.known)
+        self._history = RunHistory(client, JOBS, max_ended=MAX_ENDED_JOBS)
+        self.histories = LineageChecker(client, self._history, repositories.known_repositories)
         self._repositories = repositories
         self._leadership = leadership
         self._timeouts = timeouts
@@ -103,78 +103,80 @@ class Jobs:
         self._new_snapshot_id = new_snapshot_id
         self._addresses = addresses
         # Two simultaneous requests must not both start a job.
-        self._starting = asyncio.Lock()
-        self._running: BackupRunner | None = None
+        self._start_lock = asyncio.Lock()
+        self._runner: BackupRunner | None = None
         self._unrecorded: dict[str, BackupRunner] = {}
-        self._why_not_ready: QuiesceError | None = None
+        self._not_ready_error: QuiesceError | None = None
         self.ready = asyncio.Event()
         # Set when another coordinator has taken over a job that ran here.
-        self._job_taken = asyncio.Event()
+        self._job_taken_over = asyncio.Event()
         # Called when a job has ended.
         self.on_ended: list[Callable[[], None]] = []
         self._stopping = False
 
-    async def lead(self) -> None:
+    async def run_as_leader(self) -> None:
         """Continue unfinished jobs, then accept new ones, until cancelled. Only the leading coordinator runs this."""
         while True:
-            self._job_taken.clear()
-            await self._resume_all()
+            self._job_taken_over.clear()
+            await self._resume_unfinished_jobs()
             log.info("ready", cluster=self._addresses)
             self.ready.set()
             try:
                 # Another coordinator may have led for a moment and left the job unfinished.
-                await self._job_taken.wait()
+                await self._job_taken_over.wait()
             finally:
                 self.ready.clear()
 
-    async def _resume_all(self) -> None:
+    async def _resume_unfinished_jobs(self) -> None:
         while True:
             try:
                 # No job, retention or copy runs before this coordinator knows which repositories to expect.
-                await self._repositories.known.load()
-                await self._history.ensure()
-                entries = await self._history.latest()
+                await self._repositories.known_repositories.load()
+                await self._history.ensure_class()
+                entries = await self._history.list_newest_first()
                 await self._history.prune(entries)
-                if await self._resume([entry for entry in reversed(entries) if self._is_left(entry.value)]):
+                if await self._resume_orphaned_jobs(
+                    [entry for entry in reversed(entries) if self._is_orphaned(entry.value)]
+                ):
                     return
             except QuiesceError as error:
-                if self._why_not_ready is None or type(self._why_not_ready) is not type(error):
+                if self._not_ready_error is None or type(self._not_ready_error) is not type(error):
                     log.info("waiting for the cluster", error=error.message())
-                self._why_not_ready = error
+                self._not_ready_error = error
             await asyncio.sleep(RECOVER_PAUSE_S)
 
-    def _is_left(self, job: BackupJob) -> bool:
-        mine = self._running.job.id if self._running is not None else ""
-        return job.running and job.id != mine and job.id not in self._unrecorded
+    def _is_orphaned(self, job: BackupJob) -> bool:
+        running_job_id = self._runner.job.id if self._runner is not None else ""
+        return job.running and job.id != running_job_id and job.id not in self._unrecorded
 
-    async def _resume(self, left: Sequence[StoredDocument[BackupJob]]) -> bool:
+    async def _resume_orphaned_jobs(self, orphaned: Sequence[StoredDocument[BackupJob]]) -> bool:
         """Continue the job that was left. At most one job can have started its work.
 
         Return whether all jobs were handled. The previous coordinator may have changed a document in the meantime.
         """
-        all_seen = True
-        for entry in left:
+        all_handled = True
+        for entry in orphaned:
             job = entry.value
             try:
-                if self._running is not None or job.step is BackupStep.UNKNOWN:
+                if self._runner is not None or job.step is BackupStep.UNKNOWN:
                     text = "the coordinator ended before the backup began; run it again"
-                    failure = Failure.of(BackupFailed(step=job.step, detail=text))
-                    await self._history.advance(entry, job.failed(failure, self._clock().unix_ms, text))
+                    failure = JobFailure.from_error(BackupFailed(step=job.step, detail=text))
+                    await self._history.compare_and_set(entry, job.mark_failed(failure, self._clock().unix_ms, text))
                 else:
-                    resumed, first = resume(job, self._clock())
+                    resumed_job, first_effects = resume_job(job, self._clock())
                     log.warning("continuing an interrupted job", job=job.id, step=job.step)
                     # After this write the previous coordinator cannot record that it publishes, so it will not publish.
-                    await self._history.advance(entry, resumed.recorded())
-                    self._begin(resumed, first, entry)
+                    await self._history.compare_and_set(entry, resumed_job.to_stored_state())
+                    self._start_runner(resumed_job, first_effects, entry)
             except (StaleVersion, UnknownRecord):
                 # The previous coordinator wrote a last change. No other coordinator leads, so this one must load the
                 # jobs again.
-                all_seen = False
-        return all_seen
+                all_handled = False
+        return all_handled
 
-    async def start(
+    async def start_backup(
         self,
-        wanted: CreateBackupRequest,
+        request: CreateBackupRequest,
         repository: str,
         *,
         job_id: str = "",
@@ -195,35 +197,44 @@ class Jobs:
             UnknownDatabase: the request names a database that does not exist.
             NotLeading: another coordinator runs the jobs.
         """
-        timeouts = self._timeouts_for(wanted)
-        if len(wanted.request_id) > REQUEST_ID_CHARACTERS:
+        timeouts = self._build_timeouts(request)
+        if len(request.request_id) > REQUEST_ID_CHARACTERS:
             raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
         await self._wait_ready()
-        async with self._starting:
-            if wanted.request_id and (found := await self._started_by(wanted)) is not None:
-                return found
-            self._check_free()
-            if wanted.cluster_id and (actual := (await survey(self._nodes)).cluster_id) != wanted.cluster_id:
-                raise WrongCluster(actual=actual, expected=wanted.cluster_id)
-            for name in wanted.databases:
+        async with self._start_lock:
+            if request.request_id and (existing_job := await self._find_by_request_id(request)) is not None:
+                return existing_job
+            self._check_no_job_running()
+            if (
+                request.cluster_id
+                and (actual_cluster_id := (await survey_cluster(self._nodes)).cluster_id) != request.cluster_id
+            ):
+                raise WrongCluster(actual=actual_cluster_id, expected=request.cluster_id)
+            for name in request.databases:
                 # Check this before a replica is drained in vain.
                 await self._client.database(name)
             job_id = job_id or f"job-{self._new_snapshot_id()}"
-            job, first = await self._prepare(job_id, wanted, repository, timeouts, policy, manual_run=manual_run)
-            return self._begin(job, first, await self._leadership.create(self._history, job.recorded()))
+            job, first_effects = await self._create_job(
+                job_id, request, repository, timeouts, policy, manual_run=manual_run
+            )
+            return self._start_runner(
+                job, first_effects, await self._leadership.create_fenced_document(self._history, job.to_stored_state())
+            )
 
-    async def _started_by(self, wanted: CreateBackupRequest) -> BackupRunner | BackupJob | None:
-        for job in await self.list(KEPT):
-            if job.request.request_id == wanted.request_id:
-                if job.request.digest != _digest(wanted):
-                    raise RequestIdReused(request_id=wanted.request_id, job_id=job.id)
-                return self.running(job.id) or job
+    async def _find_by_request_id(self, request: CreateBackupRequest) -> BackupRunner | BackupJob | None:
+        for job in await self.list_jobs(MAX_ENDED_JOBS):
+            if job.request.request_id == request.request_id:
+                if job.request.digest != _hash_request(request):
+                    raise RequestIdReused(request_id=request.request_id, job_id=job.id)
+                return self.find_runner(job.id) or job
         return None
 
-    def _begin(self, job: BackupJob, first: list[BackupEffect], document: StoredDocument[BackupJob]) -> BackupRunner:
-        running = BackupRunner(
+    def _start_runner(
+        self, job: BackupJob, first_effects: list[BackupEffect], document: StoredDocument[BackupJob]
+    ) -> BackupRunner:
+        runner = BackupRunner(
             job,
-            first,
+            first_effects,
             document,
             history=self._history,
             histories=self.histories,
@@ -232,11 +243,11 @@ class Jobs:
             clock=self._clock,
             new_snapshot_id=self._new_snapshot_id,
         )
-        self._running = self._unrecorded[job.id] = running
-        running.task = asyncio.create_task(self._run(running))
-        return running
+        self._runner = self._unrecorded[job.id] = runner
+        runner.task = asyncio.create_task(self._run_job(runner))
+        return runner
 
-    async def preview(self, wanted: PreviewBackupRequest) -> list[ReplicaCandidate]:
+    async def preview_candidates(self, request: PreviewBackupRequest) -> list[ReplicaCandidate]:
         """Return the replicas in the order in which a backup would choose them now.
 
         Raises:
@@ -244,190 +255,195 @@ class Jobs:
                 error.
         """
         await self._wait_ready()
-        self._check_free()
-        for name in wanted.databases:
+        self._check_no_job_running()
+        for name in request.databases:
             await self._client.database(name)
-        entries = await self._history.latest()
-        drain = drain_of(wanted.drain)
+        entries = await self._history.list_newest_first()
+        drain = drain_from_message(request.drain)
         criteria = ReplicaCriteria(
-            wanted.node_id, last_used=_last_used(entries), failed=self._failed(entries), drain=drain
+            request.node_id,
+            last_used=_find_last_used_node(entries),
+            failed=self._find_failed_nodes(entries),
+            drain=drain,
         )
-        return candidates(await survey(self._nodes), criteria)
+        return rank_candidates(await survey_cluster(self._nodes), criteria)
 
-    def _failed(self, entries: Sequence[StoredDocument[BackupJob]]) -> frozenset[int]:
-        return failed_last((entry.value for entry in entries), self._clock().unix_ms)
+    def _find_failed_nodes(self, entries: Sequence[StoredDocument[BackupJob]]) -> frozenset[int]:
+        return find_recently_failed_nodes((entry.value for entry in entries), self._clock().unix_ms)
 
-    def _timeouts_for(self, wanted: CreateBackupRequest) -> JobTimeouts:
-        lease_ms = wanted.lease_ms or self._timeouts.lease_ms
+    def _build_timeouts(self, request: CreateBackupRequest) -> JobTimeouts:
+        lease_ms = request.lease_ms or self._timeouts.lease_ms
         if not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
             detail = f"lease_ms is {lease_ms}, not between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
             raise InvalidRequest(detail=detail)
-        check_budget(wanted.latency_budget_ms)
-        budget_ms = wanted.latency_budget_ms or self._timeouts.latency_budget_ms
+        check_latency_budget(request.latency_budget_ms)
+        budget_ms = request.latency_budget_ms or self._timeouts.latency_budget_ms
         return msgspec.structs.replace(self._timeouts, lease_ms=lease_ms, latency_budget_ms=budget_ms)
 
     async def _wait_ready(self) -> None:
         """Wait a moment until jobs can run: the coordinator and the cluster may have been started together."""
-        if self._leadership.follows:
-            self._leadership.check()
+        if self._leadership.is_follower:
+            self._leadership.check_is_leader()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(READY_S):
+            async with asyncio.timeout(READY_TIMEOUT_S):
                 await self.ready.wait()
-        why = self._leadership.error or self._why_not_ready
+        error = self._leadership.error or self._not_ready_error
         if self._stopping:
             detail = "the coordinator is being stopped"
         elif self.ready.is_set():
-            self._leadership.check()
+            self._leadership.check_is_leader()
             return
-        elif why is None:
-            raise self._leadership.not_leading()
+        elif error is None:
+            raise self._leadership.build_not_leading_error()
         else:
             # The rest of the inner error would only repeat the address and the operation.
-            detail = why.fields.get("detail", why.message())
-        raise Unavailable(addresses=self._addresses, seconds=f"{READY_S:g}", detail=detail)
+            detail = error.fields.get("detail", error.message())
+        raise Unavailable(addresses=self._addresses, seconds=f"{READY_TIMEOUT_S:g}", detail=detail)
 
-    def _check_free(self) -> None:
-        if self._running is not None:
-            job = self._running.job
+    def _check_no_job_running(self) -> None:
+        if self._runner is not None:
+            job = self._runner.job
             raise LeaseInUse(
                 node_id=job.node_id or None,
-                owner=owner_of(job.id),
+                owner=build_lease_owner(job.id),
                 reason=f"step {job.step}",
                 expires="that job ends",
                 job_id=job.id,
             )
 
-    async def _prepare(
+    async def _create_job(
         self,
         job_id: str,
-        wanted: CreateBackupRequest,
+        create_request: CreateBackupRequest,
         repository: str,
         timeouts: JobTimeouts,
         policy: str,
         *,
         manual_run: bool,
     ) -> tuple[BackupJob, list[BackupEffect]]:
-        entries = await self._history.latest()
+        entries = await self._history.list_newest_first()
         await self._history.prune(entries)
-        await self._repositories.known.load()
-        used = bool(self._repositories.known.expected(repository).id) or _published(entries, repository)
+        await self._repositories.known_repositories.load()
+        was_used = bool(
+            self._repositories.known_repositories.get_expected_protection(repository).id
+        ) or _has_published_snapshot(entries, repository)
         request = BackupRequest(
             job_id=job_id,
             repository=repository,
-            databases=tuple(wanted.databases),
-            node_id=wanted.node_id,
-            rate_limit=wanted.rate_limit,
-            last_used=_last_used(entries),
-            failed=self._failed(entries),
+            databases=tuple(create_request.databases),
+            node_id=create_request.node_id,
+            rate_limit=create_request.rate_limit,
+            last_used=_find_last_used_node(entries),
+            failed=self._find_failed_nodes(entries),
             policy=policy,
             manual_run=manual_run,
-            drain=drain_of(wanted.drain),
-            create_repository=wanted.create_repository or not used,
-            request_id=wanted.request_id,
-            digest=_digest(wanted) if wanted.request_id else "",
+            drain=drain_from_message(create_request.drain),
+            create_repository=create_request.create_repository or not was_used,
+            request_id=create_request.request_id,
+            digest=_hash_request(create_request) if create_request.request_id else "",
         )
-        return begin(request, timeouts, self._clock())
+        return begin_job(request, timeouts, self._clock())
 
-    async def _run(self, running: BackupRunner) -> None:
-        job_id = running.job.id
+    async def _run_job(self, runner: BackupRunner) -> None:
+        job_id = runner.job.id
         try:
-            await running.run()
-            await running.recorded(FLUSH_S)
+            await runner.run()
+            await runner.wait_end_recorded(FLUSH_TIMEOUT_S)
         except asyncio.CancelledError:
-            running.gone = running.gone or self._leadership.not_leading()
+            runner.detach_error = runner.detach_error or self._leadership.build_not_leading_error()
             raise
         finally:
-            self._running = None
-            if running.gone is not None:
+            self._runner = None
+            if runner.detach_error is not None:
                 self._unrecorded.pop(job_id, None)
-            if isinstance(running.gone, JobTakenOver):
-                self._job_taken.set()
-            running.close()
-            for call in self.on_ended:
-                call()
-        if running.gone is None:
+            if isinstance(runner.detach_error, JobTakenOver):
+                self._job_taken_over.set()
+            runner.close()
+            for callback in self.on_ended:
+                callback()
+        if runner.detach_error is None:
             # A job that chose no replica has no snapshot id.
-            traces.send("quiesce-coordinator", running.job.snapshot_id or job_id, job_spans(running.job))
+            traces.send_spans("quiesce-coordinator", runner.job.snapshot_id or job_id, build_job_spans(runner.job))
             # The cluster may be unreachable for a long time. The recorder writes the end as soon as the cluster
             # answers.
-            await running.recorder.flushed()
+            await runner.recorder.wait_final_state_written()
             self._unrecorded.pop(job_id, None)
 
-    def running(self, job_id: str) -> BackupRunner | None:
+    def find_runner(self, job_id: str) -> BackupRunner | None:
         """Return a job that was started here and whose end is not recorded yet."""
-        return self._unrecorded.get(job_id) if self._leadership.leads else None
+        return self._unrecorded.get(job_id) if self._leadership.is_leader else None
 
-    async def running_or_ended(self, job_id: str) -> BackupRunner | BackupJob:
+    async def find_runner_or_ended_job(self, job_id: str) -> BackupRunner | BackupJob:
         """Return a job that runs here or has ended.
 
         Raises:
             UnknownJob: no job has this id.
             NotLeading: another coordinator runs the job.
         """
-        if (running := self.running(job_id)) is None:
-            job = await self.find(job_id)
+        if (runner := self.find_runner(job_id)) is None:
+            job = await self.find_job(job_id)
             if not job.running:
                 return job
             # If this coordinator has just become the leader, it will continue the job in a moment.
             await self._wait_ready()
-            if (running := self.running(job_id)) is None:
-                job = await self.find(job_id)
+            if (runner := self.find_runner(job_id)) is None:
+                job = await self.find_job(job_id)
                 if job.running:
                     # A caller that follows the job would take the end of the stream for the end of the job.
-                    raise self._leadership.not_leading()
+                    raise self._leadership.build_not_leading_error()
                 return job
-        return running
+        return runner
 
-    async def find(self, job_id: str) -> BackupJob:
+    async def find_job(self, job_id: str) -> BackupJob:
         """Return the current state of a job. Raises UnknownJob."""
-        running = self.running(job_id)
-        if running is not None:
-            return running.job
-        found = await self._history.one(job_id) if job_id else None
-        if found is None:
+        runner = self.find_runner(job_id)
+        if runner is not None:
+            return runner.job
+        job = await self._history.find_run(job_id) if job_id else None
+        if job is None:
             raise UnknownJob(job_id=job_id)
-        return found
+        return job
 
-    async def list(self, limit: int) -> list[BackupJob]:
+    async def list_jobs(self, limit: int) -> list[BackupJob]:
         """Return the latest jobs, newest first."""
         # A job may end while the database is read. Then its entry is older than the job here.
-        before = dict(self._unrecorded)
-        entries = await self._history.latest()
+        earlier_runners = dict(self._unrecorded)
+        entries = await self._history.list_newest_first()
         # A coordinator that was suspended and lost its jobs has older states than the database.
-        unrecorded = before | self._unrecorded if self._leadership.leads else {}
-        here = {job_id: running.job for job_id, running in unrecorded.items()}
-        recorded = [here.pop(entry.value.id, entry.value) for entry in entries]
-        return [*here.values(), *recorded][: min(limit or KEPT, KEPT)]
+        unrecorded = earlier_runners | self._unrecorded if self._leadership.is_leader else {}
+        local_jobs = {job_id: runner.job for job_id, runner in unrecorded.items()}
+        recorded = [local_jobs.pop(entry.value.id, entry.value) for entry in entries]
+        return [*local_jobs.values(), *recorded][: min(limit or MAX_ENDED_JOBS, MAX_ENDED_JOBS)]
 
-    async def cancel(self, job_id: str, why: str) -> BackupJob:
+    async def cancel_job(self, job_id: str, reason: str) -> BackupJob:
         """Cancel a job and wait for its end. A job that has already ended does not change.
 
         Raises:
             UnknownJob: no job has this id.
             NotLeading, JobTakenOver: another coordinator runs the job.
         """
-        running = await self.running_or_ended(job_id)
-        if isinstance(running, BackupJob):
-            return running
-        running.cancel(why)
-        async for _ in running.feed.follow():
+        runner = await self.find_runner_or_ended_job(job_id)
+        if isinstance(runner, BackupJob):
+            return runner
+        runner.cancel(reason)
+        async for _ in runner.feed.subscribe():
             pass
-        if running.gone is not None:
-            raise running.gone
-        return running.job
+        if runner.detach_error is not None:
+            raise runner.detach_error
+        return runner.job
 
-    def check_leads(self) -> None:
+    def check_is_leader(self) -> None:
         """Raise NotLeading if another coordinator runs the jobs."""
-        self._leadership.check()
+        self._leadership.check_is_leader()
 
-    async def leave(self) -> None:
+    async def abandon_jobs(self) -> None:
         """Stop working on all jobs without ending them, so that another coordinator can continue them."""
-        for left in list(self._unrecorded.values()):
-            left.recorder.stop()
-            if left.task is not None:
-                left.task.cancel()
+        for runner in list(self._unrecorded.values()):
+            runner.recorder.stop()
+            if runner.task is not None:
+                runner.task.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
-                    await left.task
+                    await runner.task
 
     async def stop(self, timeout_s: float) -> None:
         """Leave running jobs to the next coordinator.
@@ -435,47 +451,47 @@ class Jobs:
         If none takes over soon, the replica returns when its lease ends.
         """
         self._stopping = True
-        held = self._running.job if self._running is not None else None
+        current_job = self._runner.job if self._runner is not None else None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for running in list(self._unrecorded.values()):
-                    if running.job.running:
-                        await running.recorder.written()
+                for runner in list(self._unrecorded.values()):
+                    if runner.job.running:
+                        await runner.recorder.wait_latest_state_written()
                     else:
-                        await running.recorder.flushed()
-        await self.leave()
-        if held is not None and held.lease is not None and held.timeouts.lease_ms > HAND_OVER_MS:
+                        await runner.recorder.wait_final_state_written()
+        await self.abandon_jobs()
+        if current_job is not None and current_job.lease is not None and current_job.timeouts.lease_ms > HAND_OVER_MS:
             with contextlib.suppress(QuiesceError, TimeoutError):
                 async with asyncio.timeout(1.0):
-                    await self._nodes.renew_drain(held.epoch, HAND_OVER_MS, fence=held.fence)
+                    await self._nodes.renew_drain(current_job.epoch, HAND_OVER_MS, fence=current_job.fence)
 
 
-def job_spans(job: BackupJob) -> list[Span]:
+def build_job_spans(job: BackupJob) -> list[Span]:
     """Return the trace of a job that has ended, and of its steps."""
-    error = job.error()
-    about: dict[str, str | int] = {"quiesce.job_id": job.id, "quiesce.policy": job.request.policy}
+    error = job.build_error()
+    attributes: dict[str, str | int] = {"quiesce.job_id": job.id, "quiesce.policy": job.request.policy}
     message = error.message() if error else ""
-    spans = [Span(traces.BACKUP, job.started_ms, job.ended_ms, error=message, attributes=about)]
-    seen, began_ms = Counter[str](), job.started_ms
+    spans = [Span(traces.ROOT_SPAN, job.started_ms, job.ended_ms, error=message, attributes=attributes)]
+    step_counts, began_ms = Counter[str](), job.started_ms
     steps = (event for event in job.events if event.step != BackupStep.DONE)
     for step, events in itertools.groupby(steps, lambda event: event.step):
-        seen[step] += 1
-        last = list(events)[-1]
-        name = f"coordinator: {step}" + (f" ({seen[step]})" if seen[step] > 1 else "")
-        spans.append(Span(name, began_ms, last.at_ms, attributes={"quiesce.event": last.text}))
-        began_ms = last.at_ms
+        step_counts[step] += 1
+        last_event = list(events)[-1]
+        name = f"coordinator: {step}" + (f" ({step_counts[step]})" if step_counts[step] > 1 else "")
+        spans.append(Span(name, began_ms, last_event.at_ms, attributes={"quiesce.event": last_event.text}))
+        began_ms = last_event.at_ms
     return spans
 
 
-def _digest(wanted: CreateBackupRequest) -> str:
-    return hashlib.sha256(wanted.SerializeToString(deterministic=True)).hexdigest()
+def _hash_request(request: CreateBackupRequest) -> str:
+    return hashlib.sha256(request.SerializeToString(deterministic=True)).hexdigest()
 
 
-def _published(entries: Sequence[StoredDocument[BackupJob]], repository: str) -> bool:
+def _has_published_snapshot(entries: Sequence[StoredDocument[BackupJob]], repository: str) -> bool:
     """Return whether a known job has published a snapshot in a repository."""
     jobs = (entry.value for entry in entries)
-    return any(job.verdict is Verdict.SUCCEEDED and job.request.repository == repository for job in jobs)
+    return any(job.verdict is JobOutcome.SUCCEEDED and job.request.repository == repository for job in jobs)
 
 
-def _last_used(entries: Sequence[StoredDocument[BackupJob]]) -> int:
+def _find_last_used_node(entries: Sequence[StoredDocument[BackupJob]]) -> int:
     return next((entry.value.node_id for entry in entries if entry.value.node_id), 0)

@@ -1,6 +1,6 @@
 """The steps of a backup job.
 
-`step(job, received, now)` returns the job's next state and the effects to carry out. Whatever events arrive, in
+`step_job(job, received, now)` returns the job's next state and the effects to carry out. Whatever events arrive, in
 whatever order:
 
 * the job ends;
@@ -14,10 +14,26 @@ keeps the lease, which excludes other coordinators and backups, and the replica 
 from __future__ import annotations
 
 from coordinator.backup import effects, transitions
-from coordinator.backup.effects import Answer, BackupEffect, JobInput
-from coordinator.backup.model import BackupJob, BackupRequest, BackupStep, Failure, JobTimeouts, Lease, Moment, Verdict
-from coordinator.backup.replicas import Drain, choose, reread_note
-from coordinator.backup.transitions import HOLDING, Turn, end, end_if_due, end_or_elsewhere, start_again
+from coordinator.backup.effects import BackupEffect, EffectResponse, JobInput
+from coordinator.backup.model import (
+    BackupJob,
+    BackupRequest,
+    BackupStep,
+    ClockReading,
+    HeldLease,
+    JobFailure,
+    JobOutcome,
+    JobTimeouts,
+)
+from coordinator.backup.replicas import DrainMode, choose_replica, format_reread_event
+from coordinator.backup.transitions import (
+    LEASE_HOLDING_STEPS,
+    Transition,
+    end_job,
+    end_job_if_pending,
+    retry_after_lease_loss,
+    retry_or_fail_job,
+)
 from quiesce.errors import (
     BackupCancelled,
     BackupFailed,
@@ -28,7 +44,7 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryUnusable,
 )
-from quiesce.text import duration_text
+from quiesce.text import format_duration
 
 # Errors during a change of leader. The cluster is surveyed again until the step's deadline.
 _LEADER_CHANGES = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE"})
@@ -48,385 +64,406 @@ _NOT_SETTLED = (
     "Check `quiesce snapshots` later"
 )
 # A `TimePassed` that is this late shows that the process or the machine was suspended.
-STOOD_STILL_MS = 500
+SUSPENSION_THRESHOLD_MS = 500
 # How long a job that must end waits for the answer to its lease request.
-_LAST_WORD_MS = 2_000
+_LEASE_RESPONSE_GRACE_MS = 2_000
 
 
-def begin(request: BackupRequest, timeouts: JobTimeouts, now: Moment) -> tuple[BackupJob, list[BackupEffect]]:
+def begin_job(request: BackupRequest, timeouts: JobTimeouts, now: ClockReading) -> tuple[BackupJob, list[BackupEffect]]:
     """Return a new job and its first effects."""
-    turn = Turn(BackupJob(request, timeouts, started_ms=now.unix_ms), now)
-    turn.check()
-    return turn.result()
+    transition = Transition(BackupJob(request, timeouts, started_ms=now.unix_ms), now)
+    transition.check_repository()
+    return transition.get_result()
 
 
-def resume(job: BackupJob, now: Moment) -> tuple[BackupJob, list[BackupEffect]]:
+def resume_job(job: BackupJob, now: ClockReading) -> tuple[BackupJob, list[BackupEffect]]:
     """Continue a job that another coordinator, or this one before its restart, has left.
 
     Return it and its first effects.
     """
-    turn = Turn(job, now)
-    turn.resume("a coordinator continues the job")
-    return turn.result()
+    transition = Transition(job, now)
+    transition.resume_job("a coordinator continues the job")
+    return transition.get_result()
 
 
-def _due_at(job: BackupJob) -> int:
+def _compute_deadline_ms(job: BackupJob) -> int:
     """Return the monotonic time at which the step's deadline passes or the lease ends, whichever comes first."""
-    return job.deadline if job.lease is None else min(job.deadline, job.lease.until)
+    return job.deadline if job.lease is None else min(job.deadline, job.lease.expires_at)
 
 
-def wake_at(job: BackupJob) -> int:
+def compute_wake_ms(job: BackupJob) -> int:
     """Return the monotonic time at which the job needs a `TimePassed`, if no other event arrives before."""
-    times = [_due_at(job)]
-    if _keeps_drained(job):
+    times = [_compute_deadline_ms(job)]
+    if _is_replica_drained(job):
         times.append(job.progress_at + job.timeouts.lease_ms)
-    if job.lease is not None and not job.lease.renewing and job.step in HOLDING - {BackupStep.FENCE}:
+    if (
+        job.lease is not None
+        and not job.lease.renewal_request_id
+        and job.step in LEASE_HOLDING_STEPS - {BackupStep.FENCE}
+    ):
         times.append(job.lease.renew_at)
     return min(times)
 
 
-def _keeps_drained(job: BackupJob) -> bool:
+def _is_replica_drained(job: BackupJob) -> bool:
     """Return whether a replica is drained for this job."""
-    return job.lease is not None and not job.keep_serving and job.step in HOLDING
+    return job.lease is not None and not job.keep_serving and job.step in LEASE_HOLDING_STEPS
 
 
-def step(job: BackupJob, received: JobInput, now: Moment) -> tuple[BackupJob, list[BackupEffect]]:
-    """Return the job's state after `received`, and the effects to carry out."""
-    turn = Turn(job, now)
-    match received:
-        case Answer():
-            _answered(turn, received)
+def step_job(job: BackupJob, job_input: JobInput, now: ClockReading) -> tuple[BackupJob, list[BackupEffect]]:
+    """Return the job's state after `job_input`, and the effects to carry out."""
+    transition = Transition(job, now)
+    match job_input:
+        case EffectResponse():
+            _handle_response(transition, job_input)
         case _ if not job.running:
             pass
         case effects.TimePassed():
-            _ticked(turn)
-        case effects.Cancel(why):
-            _cancelled(turn, why)
-        case effects.JournalLost(failure):
-            _journal_lost(turn, failure)
-    return turn.result()
+            _handle_tick(transition)
+        case effects.CancelRequested(reason):
+            _handle_cancel(transition, reason)
+        case effects.RecordingFailed(failure):
+            _handle_recording_failure(transition, failure)
+    return transition.get_result()
 
 
-def _answered(turn: Turn, answer: Answer) -> None:
+def _handle_response(transition: Transition, response: EffectResponse) -> None:
     """Process an answer if the job still waits for it: for the renewal of its lease, or for the effect of its step.
 
     The ticket of a request identifies its answer. 0 means that there is no request.
     """
-    job = turn.job
-    if job.lease is not None and answer.ticket == job.lease.renewing != 0:
-        _renewal(turn, job.lease, answer)
-    elif answer.ticket == job.ticket != 0 and job.running:
-        if isinstance(answer, effects.EffectFailed):
-            _failed(turn, answer.failure)
+    job = transition.job
+    if job.lease is not None and response.request_id == job.lease.renewal_request_id != 0:
+        _handle_renewal_response(transition, job.lease, response)
+    elif response.request_id == job.ticket != 0 and job.running:
+        if isinstance(response, effects.EffectFailed):
+            _handle_step_failure(transition, response.failure)
         else:
-            _advance(turn, answer)
-    elif isinstance(answer, effects.Acquired) and answer.epoch != job.epoch:
+            _handle_step_success(transition, response)
+    elif isinstance(response, effects.LeaseAcquired) and response.epoch != job.epoch:
         # The lease was granted after the job had stopped waiting for it.
-        turn.release_stray(answer.epoch)
+        transition.release_stray_lease(response.epoch)
 
 
-def _advance(turn: Turn, answer: Answer) -> None:  # noqa: C901 — one flat table reads best
-    job = turn.job
-    match job.step, answer:
+def _handle_step_success(transition: Transition, response: EffectResponse) -> None:  # noqa: C901 — one flat table reads best
+    job = transition.job
+    match job.step, response:
         case BackupStep.RESUME, effects.LeaseFound():
-            transitions.lease_found(turn, answer)
-        case BackupStep.RESUME, effects.TakenOver(fence=fence):
-            turn.taken_over(fence)
-            transitions.continue_job(turn)
-        case BackupStep.SETTLE, effects.Settled():
-            transitions.settled(turn, answer)
+            transitions.handle_lease_found(transition, response)
+        case BackupStep.RESUME, effects.LeaseTakenOver(fence=fence):
+            transition.record_takeover(fence)
+            transitions.continue_job(transition)
+        case BackupStep.SETTLE, effects.PublicationSettled():
+            transitions.handle_publication_settled(transition, response)
         case BackupStep.CHECK, effects.RepositoryReady(refused=refused):
             for _, failure in refused:
-                turn.note(failure.message)
-            turn.set(tried=job.tried | {node_id for node_id, _ in refused})
-            turn.survey_cluster(first=True)
-        case BackupStep.CHOOSE, effects.Surveyed():
-            _surveyed(turn, answer)
-        case BackupStep.TRANSFER, effects.Transferred(leader_id=leader_id):
+                transition.add_event(failure.message)
+            transition.update_job(tried=job.tried | {node_id for node_id, _ in refused})
+            transition.survey_cluster(first=True)
+        case BackupStep.CHOOSE, effects.ClusterSurveyed():
+            _choose_replica_and_acquire(transition, response)
+        case BackupStep.TRANSFER, effects.LeadershipTransferred(leader_id=leader_id):
             if leader_id == job.node_id:
                 detail = f"node {job.node_id} leads, and no other node became the leader"
-                _failed(turn, Failure.of(ClusterDegraded(detail=detail)))
-            elif not end_if_due(turn):
+                _handle_step_failure(transition, JobFailure.from_error(ClusterDegraded(detail=detail)))
+            elif not end_job_if_pending(transition):
                 # The new leader must first hear from all nodes. Until then it refuses to have one drained.
-                turn.set(transferred=True)
-                turn.survey_cluster(first=True)
-        case BackupStep.ACQUIRE, effects.Acquired(epoch=epoch, before=before):
-            turn.granted(epoch, before)
-            if not end_if_due(turn):
-                turn.drain()
-        case BackupStep.DRAIN, effects.Drained():
-            turn.note(f"node {job.node_id} gets no new work from clients")
-            turn.drained()
-        case BackupStep.MOVE, effects.Surveyed():
-            transitions.surveyed(turn, answer)
-        case BackupStep.MOVE, effects.Moved(node_id=node_id):
-            transitions.moved(turn, node_id)
+                transition.update_job(transferred=True)
+                transition.survey_cluster(first=True)
+        case BackupStep.ACQUIRE, effects.LeaseAcquired(epoch=epoch, before=before):
+            transition.record_lease_granted(epoch, before)
+            if not end_job_if_pending(transition):
+                transition.await_drained()
+        case BackupStep.DRAIN, effects.ReplicaDrained():
+            transition.add_event(f"node {job.node_id} gets no new work from clients")
+            transition.continue_after_drain()
+        case BackupStep.MOVE, effects.ClusterSurveyed():
+            transitions.move_lease_to_best_replica(transition, response)
+        case BackupStep.MOVE, effects.LeaseMoved(node_id=node_id):
+            transitions.handle_lease_moved(transition, node_id)
         case BackupStep.PROPOSE, effects.CheckpointProposed(log_position=log_position):
-            turn.await_checkpoint(log_position)
-        case BackupStep.CHECKPOINT, effects.Checkpointed():
-            turn.take_snapshot()
-        case BackupStep.SNAPSHOT, effects.Progressed():
-            turn.extend(job.timeouts.stall_ms)
+            transition.await_checkpoint(log_position)
+        case BackupStep.CHECKPOINT, effects.CheckpointReady():
+            transition.take_snapshot()
+        case BackupStep.SNAPSHOT, effects.SnapshotProgressed():
+            transition.extend_deadline(job.timeouts.stall_ms)
         case BackupStep.SNAPSHOT, effects.CheckpointRead():
-            turn.extend(job.timeouts.stall_ms)
-            turn.back_in_service("its checkpoint is read")
-        case BackupStep.SNAPSHOT, effects.Paced(clients=clients):
-            turn.paced(clients)
-        case BackupStep.SNAPSHOT, effects.Taken():
-            _taken(turn, answer)
-        case BackupStep.FENCE, effects.Renewed():
-            turn.renewed(job.requested_at)
-            turn.publish()
-        case BackupStep.PUBLISH, effects.Published():
-            turn.note(f"snapshot {job.snapshot_id} is published")
-            end(turn, Verdict.SUCCEEDED, None)
-        case BackupStep.RELEASE, effects.Released():
-            _given_back(turn)
-        case BackupStep.RETURN, effects.Returned():
-            turn.done(f"node {job.node_id} serves again")
+            transition.extend_deadline(job.timeouts.stall_ms)
+            transition.return_replica_to_service("its checkpoint is read")
+        case BackupStep.SNAPSHOT, effects.ImpactReported(clients=clients):
+            transition.record_client_impact(clients)
+        case BackupStep.SNAPSHOT, effects.SnapshotUploaded():
+            _handle_snapshot_uploaded(transition, response)
+        case BackupStep.FENCE, effects.LeaseRenewed():
+            transition.record_renewal(job.requested_at)
+            transition.publish_snapshot()
+        case BackupStep.PUBLISH, effects.SnapshotPublished():
+            transition.add_event(f"snapshot {job.snapshot_id} is published")
+            end_job(transition, JobOutcome.SUCCEEDED, None)
+        case BackupStep.RELEASE, effects.LeaseReleased():
+            _continue_after_release(transition)
+        case BackupStep.RETURN, effects.ReplicaServing():
+            transition.finish_job(f"node {job.node_id} serves again")
         case _:
             pass
 
 
-def _taken(turn: Turn, answer: effects.Taken) -> None:
+def _handle_snapshot_uploaded(transition: Transition, upload: effects.SnapshotUploaded) -> None:
     """Compare the replicas' content ids. If they permit it, renew the lease before the snapshot is published."""
-    judgement = answer.judge(turn.job.node_id)
-    turn.set(reread_why=answer.reread_why)
-    if answer.reread_why:
-        turn.note(reread_note(turn.job.node_id, answer.reread_why))
-    for note in (*judgement.notes, *answer.notes):
-        turn.note(note)
-    if answer.clients is not None:
-        turn.set(clients=answer.clients)
-        if text := answer.clients.text():
-            turn.note(text)
-    turn.set(diverged=turn.job.diverged | set(judgement.diverged), agreeing=judgement.agreeing)
-    if judgement.refusal is not None:
-        _failed(turn, answer.mismatch or Failure.of(judgement.refusal))
+    comparison = upload.compare_with_replicas(transition.job.node_id)
+    transition.update_job(reread_why=upload.reread_reason)
+    if upload.reread_reason:
+        transition.add_event(format_reread_event(transition.job.node_id, upload.reread_reason))
+    for note in (*comparison.notes, *upload.notes):
+        transition.add_event(note)
+    if upload.clients is not None:
+        transition.update_job(clients=upload.clients)
+        if text := upload.clients.to_text():
+            transition.add_event(text)
+    transition.update_job(diverged=transition.job.diverged | set(comparison.diverged), agreeing=comparison.agreeing)
+    if comparison.refusal is not None:
+        _handle_step_failure(transition, upload.mismatch or JobFailure.from_error(comparison.refusal))
         return
-    turn.fence(answer.text)
-    said = {turn.job.node_id: answer.content_id} | {one.node_id: one.content_id for one in answer.replica_content_ids}
-    replica_content_ids = tuple(sorted((node, found) for node, found in said.items() if found))
-    turn.set(draft=answer.draft, replica_content_ids=replica_content_ids, size=answer.size)
+    transition.enter_fence_step(upload.text)
+    content_ids = {transition.job.node_id: upload.content_id} | {
+        replica.node_id: replica.content_id for replica in upload.replica_content_ids
+    }
+    replica_content_ids = tuple(sorted((node, content_id) for node, content_id in content_ids.items() if content_id))
+    transition.update_job(draft=upload.draft, replica_content_ids=replica_content_ids, size=upload.size)
 
 
-def _surveyed(turn: Turn, answer: effects.Surveyed) -> None:
+def _choose_replica_and_acquire(transition: Transition, response: effects.ClusterSurveyed) -> None:
     """Choose a replica, and request the lease. If the replica leads, another node must become the leader first."""
-    job = turn.job
+    job = transition.job
     request = job.request
-    wanted = job.node_id if job.transferred else request.node_id
-    criteria = turn.criteria(wanted, patient=answer.survey.passing or job.attempt > 1)
+    required_node_id = job.node_id if job.transferred else request.node_id
+    criteria = transition.build_replica_criteria(
+        required_node_id, wait_for_spare=response.survey.transient or job.attempt > 1
+    )
     try:
-        choice = choose(answer.survey, criteria)
-        if choice.leads and choice.drain and job.transferred:
+        choice = choose_replica(response.survey, criteria)
+        if choice.is_leader and choice.drain and job.transferred:
             raise ClusterDegraded(detail=f"node {choice.node_id} leads again, after another node had become the leader")
     except QuiesceError as error:
-        again = isinstance(error, ClusterDegraded) and answer.survey.passing
-        again = again or (isinstance(error, ClusterDegraded | LeaseInUse) and job.attempt > 1)
-        _not_chosen(turn, Failure.of(error), again=again)
+        retry = isinstance(error, ClusterDegraded) and response.survey.transient
+        retry = retry or (isinstance(error, ClusterDegraded | LeaseInUse) and job.attempt > 1)
+        _handle_no_replica(transition, JobFailure.from_error(error), retry=retry)
         return
-    replicas = answer.survey.replicas
+    replicas = response.survey.replicas
     # The job would wait in vain for voters that are down.
     voters = tuple(replica.node_id for replica in replicas if replica.healthy)
-    turn.set(node_id=choice.node_id, snapshot_id=answer.snapshot_id, voters=voters, replicas=len(replicas))
-    turn.set(drains=choice.drain, drain_why=choice.drain_why, keep_serving=not choice.drain)
+    transition.update_job(
+        node_id=choice.node_id, snapshot_id=response.snapshot_id, voters=voters, replicas=len(replicas)
+    )
+    transition.update_job(drains=choice.drain, drain_why=choice.drain_reason, keep_serving=not choice.drain)
     if job.attempt == 1:
-        turn.fail(None)
-    turn.note(f"node {choice.node_id} was chosen: {choice.why}")
+        transition.record_failure(None)
+    transition.add_event(f"node {choice.node_id} was chosen: {choice.reason}")
     if not choice.drain:
-        turn.acquire_serving(choice.drain_why)
-    elif choice.leads:
-        turn.transfer()
+        transition.acquire_lease_without_drain(choice.drain_reason)
+    elif choice.is_leader:
+        transition.transfer_leadership()
     else:
-        turn.acquire()
+        transition.acquire_lease()
 
 
-def _not_chosen(turn: Turn, failure: Failure, *, again: bool) -> None:
+def _handle_no_replica(transition: Transition, failure: JobFailure, *, retry: bool) -> None:
     """Survey the cluster again, or end the job with its first failure."""
-    job = turn.job
-    if again:
-        turn.note_once(f"no replica can be used yet: {failure.message}")
+    job = transition.job
+    if retry:
+        transition.add_event_once(f"no replica can be used yet: {failure.message}")
         if job.attempt == 1:
-            turn.fail(failure)
-        turn.survey_cluster(first=False)
+            transition.record_failure(failure)
+        transition.survey_cluster(first=False)
     elif job.attempt > 1 and job.failure is not None:
-        turn.note(f"no other replica can be used: {failure.message}")
-        end(turn, Verdict.FAILED, job.failure)
+        transition.add_event(f"no other replica can be used: {failure.message}")
+        end_job(transition, JobOutcome.FAILED, job.failure)
     else:
-        end(turn, Verdict.FAILED, failure)
+        end_job(transition, JobOutcome.FAILED, failure)
 
 
-def _failed(turn: Turn, failure: Failure) -> None:
-    job = turn.job
+def _handle_step_failure(transition: Transition, failure: JobFailure) -> None:
+    job = transition.job
     match job.step:
         case BackupStep.RESUME:
-            transitions.not_resumed(turn, failure)
+            transitions.handle_resume_failure(transition, failure)
         case BackupStep.SETTLE:
-            turn.note_once(f"it is not known yet whether the snapshot was published: {failure.message}")
-            turn.settle(job.unsettled, pause_ms=job.timeouts.poll_ms)
+            transition.add_event_once(f"it is not known yet whether the snapshot was published: {failure.message}")
+            transition.settle_publication(job.unsettled, pause_ms=job.timeouts.poll_ms)
         case BackupStep.PUBLISH if failure.reason not in _NOT_PUBLISHED:
-            turn.note(failure.message)
-            turn.abort()
-            turn.settle(failure)
+            transition.add_event(failure.message)
+            transition.abort_step_effect()
+            transition.settle_publication(failure)
         case BackupStep.CHOOSE:
-            _not_chosen(turn, failure, again=failure.reason in _LEADER_CHANGES or job.attempt > 1)
+            _handle_no_replica(transition, failure, retry=failure.reason in _LEADER_CHANGES or job.attempt > 1)
         case BackupStep.FENCE if failure.reason != LeaseLost.reason():
             # Hours of work must not be lost to an election. The lease is still valid.
-            turn.note_once(f"the lease was not renewed yet: {failure.message}")
-            turn.renew_fence(pause_ms=job.timeouts.renew_again_ms())
-        case _ if failure.reason == LeaseLost.reason() and job.step in HOLDING - {BackupStep.MOVE, BackupStep.PUBLISH}:
-            _lease_lost(turn)
+            transition.add_event_once(f"the lease was not renewed yet: {failure.message}")
+            transition.renew_before_publish(pause_ms=job.timeouts.compute_renew_retry_ms())
+        case _ if failure.reason == LeaseLost.reason() and job.step in LEASE_HOLDING_STEPS - {
+            BackupStep.MOVE,
+            BackupStep.PUBLISH,
+        }:
+            _handle_lease_lost(transition)
         case BackupStep.RELEASE:
-            turn.note(f"the lease was not released ({failure.message}). It will expire")
-            _given_back(turn)
+            transition.add_event(f"the lease was not released ({failure.message}). It will expire")
+            _continue_after_release(transition)
         case BackupStep.RETURN:
-            turn.done(f"node {job.node_id} does not serve yet: {failure.message}")
+            transition.finish_job(f"node {job.node_id} does not serve yet: {failure.message}")
         case BackupStep.TRANSFER | BackupStep.ACQUIRE if job.ending is not None:
-            end_if_due(turn)
-        case BackupStep.TRANSFER | BackupStep.ACQUIRE if _may_serve(job, failure):
+            end_job_if_pending(transition)
+        case BackupStep.TRANSFER | BackupStep.ACQUIRE if _can_skip_drain(job, failure):
             # The cluster has changed since the survey.
-            turn.acquire_serving(failure.message)
+            transition.acquire_lease_without_drain(failure.message)
         case BackupStep.MOVE:
-            transitions.not_moved(turn, failure)
+            transitions.handle_move_failure(transition, failure)
         case _:
-            end_or_elsewhere(turn, failure)
+            retry_or_fail_job(transition, failure)
 
 
-def _may_serve(job: BackupJob, failure: Failure) -> bool:
+def _can_skip_drain(job: BackupJob, failure: JobFailure) -> bool:
     """Return whether the backup may read a replica that keeps serving, because none can be drained."""
     degraded = failure.reason == ClusterDegraded.reason()
-    return degraded and not job.keep_serving and job.request.drain is Drain.AUTO
+    return degraded and not job.keep_serving and job.request.drain is DrainMode.AUTO
 
 
-def _given_back(turn: Turn) -> None:
+def _continue_after_release(transition: Transition) -> None:
     """Continue after the lease was released or will expire: try again, or end the job."""
-    job = turn.job
+    job = transition.job
     if job.verdict is None:
-        turn.next_attempt()
+        transition.start_next_attempt()
     elif job.epoch:
-        turn.await_serving()
+        transition.await_serving()
     else:
-        turn.done("")
+        transition.finish_job("")
 
 
-def _renewal(turn: Turn, lease: Lease, answer: Answer) -> None:
-    if isinstance(answer, effects.Renewed):
-        turn.renewed(lease.requested_at)
-    elif isinstance(answer, effects.EffectFailed):
-        if answer.failure.reason == LeaseLost.reason():
-            _lease_lost(turn)
+def _handle_renewal_response(transition: Transition, lease: HeldLease, response: EffectResponse) -> None:
+    if isinstance(response, effects.LeaseRenewed):
+        transition.record_renewal(lease.requested_at)
+    elif isinstance(response, effects.EffectFailed):
+        if response.failure.reason == LeaseLost.reason():
+            _handle_lease_lost(transition)
         else:
-            turn.note_once(f"the lease was not renewed yet: {answer.failure.message}")
-            turn.renew_later()
+            transition.add_event_once(f"the lease was not renewed yet: {response.failure.message}")
+            transition.schedule_renewal_retry()
 
 
-def _lease_lost(turn: Turn) -> None:
-    job = turn.job
-    failure = Failure.of(LeaseLost(epoch=job.epoch))
-    turn.set(lease=None)
+def _handle_lease_lost(transition: Transition) -> None:
+    job = transition.job
+    failure = JobFailure.from_error(LeaseLost(epoch=job.epoch))
+    transition.update_job(lease=None)
     if job.step in (BackupStep.PUBLISH, BackupStep.SETTLE):
         # The lease was valid when the publication began, so the result of the publication decides.
-        turn.note("the lease ended during the publication")
+        transition.add_event("the lease ended during the publication")
     elif job.step is BackupStep.MOVE:
-        transitions.give_up(turn)
-    elif job.step in HOLDING:
-        start_again(turn, failure)
+        transitions.abandon_log_position(transition)
+    elif job.step in LEASE_HOLDING_STEPS:
+        retry_after_lease_loss(transition, failure)
 
 
-def _ticked(turn: Turn) -> None:
-    job, now = turn.job, turn.now.mono_ms
-    if (late_ms := now - _due_at(job)) >= STOOD_STILL_MS and job.resumed < job.timeouts.resumptions:
+def _handle_tick(transition: Transition) -> None:
+    job, now = transition.job, transition.now.mono_ms
+    if (
+        late_ms := now - _compute_deadline_ms(job)
+    ) >= SUSPENSION_THRESHOLD_MS and job.resumed < job.timeouts.resumptions:
         # No replica is at fault. The job continues as after a crash of its coordinator.
-        turn.stop()
-        turn.resume(f"the coordinator was suspended: it acted {duration_text(late_ms / 1000)} late")
+        transition.abort_all_effects()
+        transition.resume_job(f"the coordinator was suspended: it acted {format_duration(late_ms / 1000)} late")
         return
     if job.lease is not None:
-        if now >= job.lease.until:
-            _lease_lost(turn)
+        if now >= job.lease.expires_at:
+            _handle_lease_lost(transition)
             return
-        if _keeps_drained(job) and now >= job.progress_at + job.timeouts.lease_ms:
-            turn.back_in_service(f"the backup has made no progress for {duration_text((now - job.progress_at) / 1000)}")
+        if _is_replica_drained(job) and now >= job.progress_at + job.timeouts.lease_ms:
+            transition.return_replica_to_service(
+                f"the backup has made no progress for {format_duration((now - job.progress_at) / 1000)}"
+            )
             if job.step is BackupStep.DRAIN:
-                turn.abort()
-                turn.drained()
+                transition.abort_step_effect()
+                transition.continue_after_drain()
                 return
-        elif not job.lease.renewing and now >= job.lease.renew_at and job.step in HOLDING - {BackupStep.FENCE}:
-            turn.renew()
+        elif (
+            not job.lease.renewal_request_id
+            and now >= job.lease.renew_at
+            and job.step in LEASE_HOLDING_STEPS - {BackupStep.FENCE}
+        ):
+            transition.renew_lease()
     if now >= job.deadline:
-        _late(turn)
+        _handle_step_timeout(transition)
 
 
-def _late(turn: Turn) -> None:
-    job = turn.job
-    seconds = turn.limit_ms() / 1000
-    failure = Failure.of(DeadlineExceeded(operation=f"The step {job.step} of the backup", seconds=seconds))
+def _handle_step_timeout(transition: Transition) -> None:
+    job = transition.job
+    seconds = transition.get_step_timeout_ms() / 1000
+    failure = JobFailure.from_error(DeadlineExceeded(operation=f"The step {job.step} of the backup", seconds=seconds))
     match job.step:
         case BackupStep.RESUME:
-            turn.abort()
-            transitions.too_late(turn, failure)
+            transition.abort_step_effect()
+            transitions.fail_resumed_job(transition, failure)
         case BackupStep.SETTLE:
-            turn.abort()
-            turn.note(_NOT_SETTLED)
-            late = Failure.of(BackupFailed(step=BackupStep.PUBLISH.value, detail=_NOT_SETTLED))
-            end(turn, Verdict.FAILED, job.unsettled or late)
+            transition.abort_step_effect()
+            transition.add_event(_NOT_SETTLED)
+            unsettled_failure = JobFailure.from_error(BackupFailed(step=BackupStep.PUBLISH.value, detail=_NOT_SETTLED))
+            end_job(transition, JobOutcome.FAILED, job.unsettled or unsettled_failure)
         case BackupStep.CHECK:
-            detail = f"it did not answer within {duration_text(seconds)}"
-            failure = Failure.of(RepositoryUnusable(repository=job.request.repository, detail=detail))
-            end(turn, Verdict.FAILED, failure)
+            detail = f"it did not answer within {format_duration(seconds)}"
+            failure = JobFailure.from_error(RepositoryUnusable(repository=job.request.repository, detail=detail))
+            end_job(transition, JobOutcome.FAILED, failure)
         case BackupStep.CHOOSE:
-            turn.abort()
-            end(turn, Verdict.FAILED, job.failure or failure)
+            transition.abort_step_effect()
+            end_job(transition, JobOutcome.FAILED, job.failure or failure)
         case BackupStep.FENCE:
-            _lease_lost(turn)
+            _handle_lease_lost(transition)
         case BackupStep.MOVE:
-            transitions.give_up(turn)
+            transitions.abandon_log_position(transition)
         case _:
-            _failed(turn, failure)
+            _handle_step_failure(transition, failure)
 
 
-def _cancelled(turn: Turn, why: str) -> None:
-    job = turn.job
-    failure = Failure.of(BackupCancelled(job_id=job.request.job_id))
+def _handle_cancel(transition: Transition, reason: str) -> None:
+    job = transition.job
+    failure = JobFailure.from_error(BackupCancelled(job_id=job.request.job_id))
     match job.step:
         case BackupStep.RESUME | BackupStep.SETTLE if job.unsettled is None:
-            turn.note_once(f"cancelled: {why}")
-            turn.set(ending=(Verdict.CANCELLED, failure))
+            transition.add_event_once(f"cancelled: {reason}")
+            transition.update_job(ending=(JobOutcome.CANCELLED, failure))
         case BackupStep.PUBLISH | BackupStep.SETTLE:
-            turn.note_once(f"cancel came too late ({why}): the snapshot is being published")
+            transition.add_event_once(f"cancel came too late ({reason}): the snapshot is being published")
         case BackupStep.RETURN:
-            turn.done("not waiting for the replica to serve again")
+            transition.finish_job("not waiting for the replica to serve again")
         case BackupStep.RELEASE:
             if job.verdict is None:
-                turn.set(verdict=Verdict.CANCELLED)
-                turn.fail(failure)
-                turn.note(f"cancelled: {why}")
+                transition.update_job(verdict=JobOutcome.CANCELLED)
+                transition.record_failure(failure)
+                transition.add_event(f"cancelled: {reason}")
         case BackupStep.TRANSFER | BackupStep.ACQUIRE:
-            _end_soon(turn, Verdict.CANCELLED, failure, f"cancelled: {why}")
+            _end_after_lease_response(transition, JobOutcome.CANCELLED, failure, f"cancelled: {reason}")
         case _:
-            turn.note(f"cancelled: {why}")
-            end(turn, Verdict.CANCELLED, failure)
+            transition.add_event(f"cancelled: {reason}")
+            end_job(transition, JobOutcome.CANCELLED, failure)
 
 
-def _journal_lost(turn: Turn, failure: Failure) -> None:
-    match turn.job.step:
+def _handle_recording_failure(transition: Transition, failure: JobFailure) -> None:
+    match transition.job.step:
         case BackupStep.RESUME:
-            turn.note_once("the job's state could not be recorded")
-            transitions.too_late(turn, failure)
-        case BackupStep.RELEASE if turn.job.verdict is None:
-            turn.set(verdict=Verdict.FAILED)
-            turn.fail(failure)
+            transition.add_event_once("the job's state could not be recorded")
+            transitions.fail_resumed_job(transition, failure)
+        case BackupStep.RELEASE if transition.job.verdict is None:
+            transition.update_job(verdict=JobOutcome.FAILED)
+            transition.record_failure(failure)
         case BackupStep.PUBLISH | BackupStep.SETTLE | BackupStep.RELEASE | BackupStep.RETURN:
-            turn.note_once(f"the job's state could not be recorded: {failure.message}")
+            transition.add_event_once(f"the job's state could not be recorded: {failure.message}")
         case BackupStep.TRANSFER | BackupStep.ACQUIRE:
-            _end_soon(turn, Verdict.FAILED, failure, "the job's state could not be recorded")
+            _end_after_lease_response(transition, JobOutcome.FAILED, failure, "the job's state could not be recorded")
         case _:
-            turn.note_once("the job's state could not be recorded")
-            end(turn, Verdict.FAILED, failure)
+            transition.add_event_once("the job's state could not be recorded")
+            end_job(transition, JobOutcome.FAILED, failure)
 
 
-def _end_soon(turn: Turn, verdict: Verdict, failure: Failure, text: str) -> None:
+def _end_after_lease_response(transition: Transition, verdict: JobOutcome, failure: JobFailure, text: str) -> None:
     """End the job after the answer to its lease request: if the lease was granted, the job must release it."""
-    if turn.job.ending is None:
-        turn.note(text)
-        deadline = min(turn.job.deadline, turn.now.mono_ms + _LAST_WORD_MS)
-        turn.set(ending=(verdict, failure), deadline=deadline)
+    if transition.job.ending is None:
+        transition.add_event(text)
+        deadline = min(transition.job.deadline, transition.now.mono_ms + _LEASE_RESPONSE_GRACE_MS)
+        transition.update_job(ending=(verdict, failure), deadline=deadline)

@@ -10,20 +10,20 @@ from typing import Any
 
 import msgspec
 
-from coordinator.backup.replicas import Drain
-from quiesce.errors import BackupFailed, InvalidRequest, QuiesceError, Scope, from_reason
-from quiesce.rpc.measurements import Latencies
-from quiesce.text import duration_text, exact_duration_text, size_text
+from coordinator.backup.replicas import DrainMode
+from quiesce.errors import BackupFailed, InvalidRequest, QuiesceError, Scope, build_error_from_reason
+from quiesce.text import format_duration, format_exact_duration, format_size
 from quiesce.v1 import backup_pb2
 from quiesce.v1.latency_pb2 import ClientImpact as ImpactMessage
 from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.latency_pb2 import LatencyPoint as PointMessage
+from quiesce_core.server.measurements import Latencies
 
 # A shorter lease would end in every election. A longer one could keep a replica drained for days.
 MIN_LEASE_MS = 3_000
 MAX_LEASE_MS = 24 * 3_600_000
 MAX_BUDGET_MS = 60_000
-FAILED_FOR_MS = 24 * 3_600_000
+FAILURE_PENALTY_MS = 24 * 3_600_000
 RUNNING = "running"
 
 
@@ -63,7 +63,7 @@ class BackupStep(StrEnum):
         return cls.UNKNOWN
 
 
-class Verdict(StrEnum):
+class JobOutcome(StrEnum):
     """How a job has ended."""
 
     SUCCEEDED = "succeeded"
@@ -72,7 +72,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class ClockReading:
     """A point in time. Decisions use `mono_ms`, because it never jumps. `unix_ms` is for display."""
 
     mono_ms: int
@@ -89,7 +89,7 @@ class JobEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class JobFailure:
     """An error of `quiesce.errors` as a value."""
 
     reason: str
@@ -97,13 +97,13 @@ class Failure:
     fields: tuple[tuple[str, str], ...] = ()
 
     @classmethod
-    def of(cls, error: QuiesceError) -> Failure:
+    def from_error(cls, error: QuiesceError) -> JobFailure:
         """Return `error` as a value."""
         return cls(error.reason(), error.message(), tuple(sorted(error.fields.items())))
 
-    def error(self) -> QuiesceError:
+    def to_error(self) -> QuiesceError:
         """Return the exception."""
-        return from_reason(self.reason, dict(self.fields))
+        return build_error_from_reason(self.reason, dict(self.fields))
 
 
 class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -125,7 +125,7 @@ class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     policy: str = ""
     # Whether an operator started this run of the policy.
     manual_run: bool = False
-    drain: Drain = Drain.AUTO
+    drain: DrainMode = DrainMode.AUTO
     # Create the repository if it does not exist. False if the cluster has used a repository there: an empty
     # directory is then a missing mount.
     create_repository: bool = True
@@ -165,25 +165,25 @@ class JobTimeouts(msgspec.Struct, frozen=True, omit_defaults=True):
     # A job must end even if its coordinators keep dying.
     resumptions: int = 20
 
-    def renew_every_ms(self) -> int:
+    def compute_renew_interval_ms(self) -> int:
         """Return the time between two renewals of the lease."""
         return max(1, self.lease_ms // 3)
 
-    def renew_again_ms(self) -> int:
+    def compute_renew_retry_ms(self) -> int:
         """Return the pause after a failed renewal."""
         return max(1, self.lease_ms // 15)
 
 
 @dataclass(frozen=True, slots=True)
-class Lease:
+class HeldLease:
     """The lease that this job holds, in times of the coordinator's own clock."""
 
     epoch: int
     # Counted from the request, so the lease never ends later here than in the cluster.
-    until: int
+    expires_at: int
     renew_at: int
     # Ticket of the renewal that is running; 0: none.
-    renewing: int = 0
+    renewal_request_id: int = 0
     requested_at: int = 0
 
 
@@ -219,11 +219,11 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     deadline: int = 0
     tickets: int = 0
     # Set before the job ends, because the lease is released after the verdict.
-    verdict: Verdict | None = None
-    failure: Failure | None = None
+    verdict: JobOutcome | None = None
+    failure: JobFailure | None = None
     failed_at: str = ""
     # How the job will end, once it is known whether its lease was granted.
-    ending: tuple[Verdict, Failure] | None = None
+    ending: tuple[JobOutcome, JobFailure] | None = None
     attempt: int = 1
     tried: frozenset[int] = frozenset()
     node_id: int = 0
@@ -245,11 +245,11 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     lease_requested: bool = False
     # When the lease, or its renewal in FENCE, was requested.
     requested_at: int = 0
-    lease: Lease | None = None
+    lease: HeldLease | None = None
     # The draft of the manifest, between SNAPSHOT and PUBLISH.
     draft: bytes = b""
     # Why the publication failed, while it is unknown whether the manifest was written.
-    unsettled: Failure | None = None
+    unsettled: JobFailure | None = None
     # How often the job was resumed, and the step at which it was left.
     resumed: int = 0
     left_at: BackupStep = BackupStep.CHECK
@@ -289,27 +289,27 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def failed_nodes(self) -> frozenset[int]:
         """Nodes on which the job has failed, even if it then succeeded on another node."""
-        failure = self.failure if self.verdict is Verdict.FAILED else None
-        blamed = failure is not None and self.node_id and blames_replica(self.failed_at, failure)
+        failure = self.failure if self.verdict is JobOutcome.FAILED else None
+        blamed = failure is not None and self.node_id and is_replica_fault(self.failed_at, failure)
         return self.tried | {self.node_id} if blamed else self.tried
 
-    def recorded(self) -> BackupJob:
+    def to_stored_state(self) -> BackupJob:
         """Return the state to record: without the lease and the draft, which are useless to another coordinator."""
         return msgspec.structs.replace(self, lease=None, draft=b"")
 
-    def failed(self, failure: Failure, at_ms: int, text: str) -> BackupJob:
+    def mark_failed(self, failure: JobFailure, at_ms: int, text: str) -> BackupJob:
         """Return the job as failed. Only for a job that its step machine cannot end."""
         return msgspec.structs.replace(
-            self.recorded(),
+            self.to_stored_state(),
             step=BackupStep.DONE,
-            verdict=Verdict.FAILED,
+            verdict=JobOutcome.FAILED,
             failure=failure,
             failed_at=self.step.value,
             ended_ms=at_ms,
             events=(*self.events, JobEvent(at_ms, BackupStep.DONE.value, text)),
         )
 
-    def error(self) -> QuiesceError | None:
+    def build_error(self) -> QuiesceError | None:
         """Return the error that a caller of the job gets, if it has ended with one.
 
         An error about the request or its data is returned unchanged. An error about a node or the cluster, or one
@@ -317,14 +317,14 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.running or self.failure is None:
             return None
-        error = self.failure.error()
+        error = self.failure.to_error()
         if error.scope is Scope.COMMAND and type(error) is not QuiesceError:
             return error
         return BackupFailed(step=self.failed_at, detail=error.message().removesuffix("."))
 
 
-_ON_REPLICA = frozenset({BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT})
-_OF_REPLICA = frozenset(
+_REPLICA_STEPS = frozenset({BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT})
+_REPLICA_FAULT_REASONS = frozenset(
     {
         "UNAVAILABLE",
         "NO_CHECKPOINT",
@@ -340,20 +340,20 @@ _OF_REPLICA = frozenset(
 )
 
 
-def blames_replica(step: str, failure: Failure) -> bool:
+def is_replica_fault(step: str, failure: JobFailure) -> bool:
     """Return whether a failure at a step is the fault of the replica, not of the repository or the request."""
-    return step in _ON_REPLICA and failure.reason in _OF_REPLICA
+    return step in _REPLICA_STEPS and failure.reason in _REPLICA_FAULT_REASONS
 
 
-def owner_of(job_id: str, resumed: int = 0) -> str:
+def build_lease_owner(job_id: str, resumed: int = 0) -> str:
     """Return the owner name in a job's lease. It changes each time that a coordinator resumes the job."""
     return f"backup {job_id} ({resumed + 1})" if resumed else f"backup {job_id}"
 
 
-def owns(owner: str, job_id: str) -> bool:
+def is_lease_of_job(owner: str, job_id: str) -> bool:
     """Return whether a lease belongs to a job, whichever coordinator acquired it."""
-    first = owner_of(job_id)
-    return owner == first or owner.startswith(f"{first} (")
+    base_owner = build_lease_owner(job_id)
+    return owner == base_owner or owner.startswith(f"{base_owner} (")
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,9 +365,9 @@ class CallLatency:
     p99_us: int = 0
 
     @classmethod
-    def of(cls, latencies: Latencies) -> CallLatency:
+    def from_histogram(cls, latencies: Latencies) -> CallLatency:
         """Return the summary of a latency histogram."""
-        return cls(latencies.calls, latencies.quantile_us(0.5), latencies.quantile_us(0.99))
+        return cls(latencies.calls, latencies.compute_quantile_us(0.5), latencies.compute_quantile_us(0.99))
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,10 +383,10 @@ class ClientLatency:
         """The p99 latency of reads or writes, whichever is higher."""
         return max(self.reads.p99_us, self.writes.p99_us)
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         """Return the latencies as text."""
         kinds = (("reads", self.reads), ("writes", self.writes))
-        parts = [f"{duration_text(kind.p99_us / 1e6)} for {name}" for name, kind in kinds if kind.calls]
+        parts = [f"{format_duration(kind.p99_us / 1e6)} for {name}" for name, kind in kinds if kind.calls]
         return f"waited {' and '.join(parts)} (p99)" if parts else "made no calls"
 
 
@@ -397,7 +397,7 @@ class LatencyPoint(msgspec.Struct, frozen=True, array_like=True):
     reads_p99_us: int
     writes_p99_us: int
 
-    def joined(self, later: LatencyPoint) -> LatencyPoint:
+    def merge(self, later: LatencyPoint) -> LatencyPoint:
         """Return one point for two neighbours."""
         reads, writes = (max(getattr(self, name), getattr(later, name)) for name in ("reads_p99_us", "writes_p99_us"))
         return LatencyPoint(later.at_ms, reads, writes)
@@ -417,71 +417,71 @@ class ClientImpact:
     last_rate: int = 0
     timeline: tuple[LatencyPoint, ...] = ()
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         """Return a line for the job's history; empty if nothing is known."""
         if self.during is None:
             return ""
-        parts = [f"clients {self.during.text()}"]
+        parts = [f"clients {self.during.to_text()}"]
         if self.before is not None:
-            parts.append(f"before the backup they {self.before.text()}")
+            parts.append(f"before the backup they {self.before.to_text()}")
         if self.budget_ms:
-            budget, over = (duration_text(value / 1000) for value in (self.budget_ms, self.over_budget_ms))
+            budget, over = (format_duration(value / 1000) for value in (self.budget_ms, self.over_budget_ms))
             parts.append(f"over the budget of {budget} for {over}")
-            parts.append(f"read at {size_text(self.min_rate)}/s to {size_text(self.max_rate)}/s")
+            parts.append(f"read at {format_size(self.min_rate)}/s to {format_size(self.max_rate)}/s")
         return "; ".join(parts)
 
-    def message(self) -> ImpactMessage:
+    def to_message(self) -> ImpactMessage:
         """Return the protocol message."""
         return ImpactMessage(
             budget_ms=self.budget_ms,
-            before=_message(self.before),
-            during=_message(self.during),
+            before=_latency_to_message(self.before),
+            during=_latency_to_message(self.during),
             over_budget_ms=self.over_budget_ms,
             min_rate=self.min_rate,
             max_rate=self.max_rate,
             last_rate=self.last_rate,
             timeline=[
-                PointMessage(at_ms=one.at_ms, reads_p99_us=one.reads_p99_us, writes_p99_us=one.writes_p99_us)
-                for one in self.timeline
+                PointMessage(at_ms=point.at_ms, reads_p99_us=point.reads_p99_us, writes_p99_us=point.writes_p99_us)
+                for point in self.timeline
             ],
         )
 
-    def facts(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the fields for the manifest: the totals without the timeline."""
-        facts: dict[str, Any] = msgspec.to_builtins(self)
-        del facts["timeline"]
-        return facts
+        json_form: dict[str, Any] = msgspec.to_builtins(self)
+        del json_form["timeline"]
+        return json_form
 
 
-def check_budget(budget_ms: int) -> None:
+def check_latency_budget(budget_ms: int) -> None:
     """Check a requested latency budget; 0: none.
 
     Raises:
         InvalidRequest: it is longer than `MAX_BUDGET_MS`.
     """
     if budget_ms > MAX_BUDGET_MS:
-        budget, maximum = map(exact_duration_text, (budget_ms, MAX_BUDGET_MS))
+        budget, maximum = map(format_exact_duration, (budget_ms, MAX_BUDGET_MS))
         detail = f"a latency budget of {budget} is longer than {maximum}"
         raise InvalidRequest(detail=detail)
 
 
-def _message(wait: ClientLatency | None) -> ClientWait | None:
-    if wait is None:
+def _latency_to_message(latency: ClientLatency | None) -> ClientWait | None:
+    if latency is None:
         return None
     return ClientWait(
-        seconds=wait.seconds,
-        reads=wait.reads.calls,
-        reads_p50_us=wait.reads.p50_us,
-        reads_p99_us=wait.reads.p99_us,
-        writes=wait.writes.calls,
-        writes_p50_us=wait.writes.p50_us,
-        writes_p99_us=wait.writes.p99_us,
+        seconds=latency.seconds,
+        reads=latency.reads.calls,
+        reads_p50_us=latency.reads.p50_us,
+        reads_p99_us=latency.reads.p99_us,
+        writes=latency.writes.calls,
+        writes_p50_us=latency.writes.p50_us,
+        writes_p99_us=latency.writes.p99_us,
     )
 
 
-def job_message(job: BackupJob) -> backup_pb2.Job:
+def job_to_message(job: BackupJob) -> backup_pb2.Job:
     """Return the protocol message for a job."""
-    error = job.error()
+    error = job.build_error()
     return backup_pb2.Job(
         id=job.id,
         state=backup_pb2.JobState.Value(f"JOB_STATE_{job.state.upper()}"),
@@ -493,7 +493,7 @@ def job_message(job: BackupJob) -> backup_pb2.Job:
         ended_ms=job.ended_ms,
         error_reason=error.reason() if error else "",
         error_message=error.message() if error else "",
-        events=[backup_pb2.JobEvent(at_ms=e.at_ms, step=e.step, text=e.text) for e in job.events],
+        events=[backup_pb2.JobEvent(at_ms=event.at_ms, step=event.step, text=event.text) for event in job.events],
         repository=job.request.repository,
         policy=job.request.policy,
         diverged_nodes=sorted(job.diverged),
@@ -502,32 +502,32 @@ def job_message(job: BackupJob) -> backup_pb2.Job:
         confirmed_nodes=job.agreeing,
         replicas=job.replicas,
         reread_why=job.reread_why,
-        clients=job.clients.message() if job.clients is not None else None,
+        clients=job.clients.to_message() if job.clients is not None else None,
     )
 
 
-def failed_last(jobs: Iterable[BackupJob], now_ms: int) -> frozenset[int]:
+def find_recently_failed_nodes(jobs: Iterable[BackupJob], now_ms: int) -> frozenset[int]:
     """Return the nodes whose last backup failed. `jobs` must be sorted newest first.
 
     Failures older than a day are ignored, because only another backup can show that the node works again. A node that
     differed from the majority is included until a later verification finds it equal.
     """
     jobs = list(jobs)
-    failed: set[int] = set(diverged_last(jobs))
-    known: set[int] = set(failed)
-    for job in itertools.takewhile(lambda one: one.started_ms > now_ms - FAILED_FOR_MS, jobs):
-        failed.update(job.failed_nodes - known)
-        known.update(job.failed_nodes)
-        if job.state == Verdict.SUCCEEDED.value:
-            known.add(job.node_id)
+    failed: set[int] = set(find_diverged_nodes(jobs))
+    decided_nodes: set[int] = set(failed)
+    for job in itertools.takewhile(lambda recent_job: recent_job.started_ms > now_ms - FAILURE_PENALTY_MS, jobs):
+        failed.update(job.failed_nodes - decided_nodes)
+        decided_nodes.update(job.failed_nodes)
+        if job.state == JobOutcome.SUCCEEDED.value:
+            decided_nodes.add(job.node_id)
     return frozenset(failed)
 
 
-def diverged_last(jobs: Iterable[BackupJob]) -> frozenset[int]:
+def find_diverged_nodes(jobs: Iterable[BackupJob]) -> frozenset[int]:
     """Return the nodes that differed when a backup last compared them. `jobs` must be sorted newest first."""
     diverged: set[int] = set()
-    known: set[int] = set()
+    decided_nodes: set[int] = set()
     for job in jobs:
-        diverged.update(job.diverged - known)
-        known.update(job.diverged, job.agreeing)
+        diverged.update(job.diverged - decided_nodes)
+        decided_nodes.update(job.diverged, job.agreeing)
     return frozenset(diverged)

@@ -1,7 +1,7 @@
 """Chooses the replica for a backup, and compares the content ids of the replicas. Pure.
 
-`choose` selects the replica, decides whether to drain it, and explains why. `judge` compares the checksums and
-content ids that the nodes have at one log position.
+`choose_replica` selects the replica, decides whether to drain it, and explains why. `compare_replicas` compares the
+checksums and content ids that the nodes have at one log position.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from quiesce.errors import ClusterDegraded, InvalidRequest, ReplicaDiverged, UnknownNode, lease_in_use
-from quiesce.text import nodes_text
+from quiesce.errors import ClusterDegraded, InvalidRequest, ReplicaDiverged, UnknownNode, build_lease_in_use_error
+from quiesce.text import format_node_ids
 from quiesce.v1 import backup_pb2
 
 # Lags are compared in steps of this many log entries. Smaller differences change all the time, and must not always lead
@@ -20,7 +20,7 @@ from quiesce.v1 import backup_pb2
 LAG_STEP = 1_024
 
 
-class Drain(StrEnum):
+class DrainMode(StrEnum):
     """Whether to drain the replica for its backup."""
 
     # Drain it if the cluster can spare a replica. Otherwise read a serving replica.
@@ -31,14 +31,14 @@ class Drain(StrEnum):
 
 
 _DRAIN = {
-    backup_pb2.DRAIN_UNSPECIFIED: Drain.AUTO,
-    backup_pb2.DRAIN_AUTO: Drain.AUTO,
-    backup_pb2.DRAIN_ALWAYS: Drain.ALWAYS,
-    backup_pb2.DRAIN_NEVER: Drain.NEVER,
+    backup_pb2.DRAIN_UNSPECIFIED: DrainMode.AUTO,
+    backup_pb2.DRAIN_AUTO: DrainMode.AUTO,
+    backup_pb2.DRAIN_ALWAYS: DrainMode.ALWAYS,
+    backup_pb2.DRAIN_NEVER: DrainMode.NEVER,
 }
 
 
-def drain_of(message: backup_pb2.Drain.ValueType) -> Drain:
+def drain_from_message(message: backup_pb2.Drain.ValueType) -> DrainMode:
     """Return the drain mode in a request.
 
     Raises:
@@ -49,7 +49,7 @@ def drain_of(message: backup_pb2.Drain.ValueType) -> Drain:
     return _DRAIN[message]
 
 
-def drain_message(drain: Drain) -> backup_pb2.Drain.ValueType:
+def drain_to_message(drain: DrainMode) -> backup_pb2.Drain.ValueType:
     """Return the value for the protocol message."""
     return backup_pb2.Drain.Value(f"DRAIN_{drain.name}")
 
@@ -67,7 +67,7 @@ class ReplicaStatus:
     # The node's configuration excludes it from backups.
     nobackup: bool = False
     # The node is not ready, but probably will be soon: it is catching up, or a new leader has not heard from it yet.
-    passing: bool = False
+    transient: bool = False
     # Why the node is not healthy or not serving, for messages.
     detail: str = ""
     # Scans and views that have been open for a while. They would compete with the backup.
@@ -106,11 +106,13 @@ class ClusterSurvey:
     allows_soft_drain: bool = True
 
     @property
-    def passing(self) -> bool:
+    def transient(self) -> bool:
         """Whether all problems of the cluster will probably be over soon."""
-        return any(r.passing for r in self.replicas) and all(r.healthy or r.passing for r in self.replicas)
+        return any(replica.transient for replica in self.replicas) and all(
+            replica.healthy or replica.transient for replica in self.replicas
+        )
 
-    def lag(self, replica: ReplicaStatus) -> int:
+    def compute_lag(self, replica: ReplicaStatus) -> int:
         """Return how many log entries a replica is behind the most advanced one."""
         return max(0, max(other.match_index for other in self.replicas) - replica.match_index)
 
@@ -125,7 +127,8 @@ class ReplicaCriteria:
         last_used: the node of the previous backup; 0: none.
         failed: nodes whose last backup failed.
         drain: whether to drain the replica.
-        patient: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks again.
+        wait_for_spare: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks
+            again.
         checkpoint: epoch and log index of a checkpoint that the replica must have; None: it takes a new one.
     """
 
@@ -133,8 +136,8 @@ class ReplicaCriteria:
     tried: Set[int] = frozenset()
     last_used: int = 0
     failed: Set[int] = frozenset()
-    drain: Drain = Drain.AUTO
-    patient: bool = False
+    drain: DrainMode = DrainMode.AUTO
+    wait_for_spare: bool = False
     checkpoint: tuple[int, int] | None = None
 
 
@@ -144,25 +147,25 @@ class ReplicaCandidate:
 
     node_id: int
     eligible: bool
-    leads: bool
-    why: str
+    is_leader: bool
+    reason: str
     drain: bool = True
     # Why the replica is drained or not. The reason is the same for all candidates.
-    drain_why: str = ""
+    drain_reason: str = ""
 
 
-def choose(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaCandidate:
-    """Return the replica to back up: the first of `candidates`.
+def choose_replica(survey: ClusterSurvey, criteria: ReplicaCriteria) -> ReplicaCandidate:
+    """Return the replica to back up: the first of `rank_candidates`.
 
     Raises:
         UnknownNode: the requested node is not in the cluster.
         LeaseInUse: another lease exists.
         ClusterDegraded: no replica can be backed up as requested.
     """
-    return candidates(survey, criteria)[0]
+    return rank_candidates(survey, criteria)[0]
 
 
-def candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
+def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
     """Return all replicas, the best one first. Replicas that cannot be used come last.
 
     A good replica has not failed in this job, is not the leader, and its last backup did not fail. Among those the
@@ -173,64 +176,73 @@ def candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Replica
     this job may then be used again, because it may be the only one left.
 
     Raises:
-        UnknownNode, LeaseInUse, ClusterDegraded: see `choose`.
+        UnknownNode, LeaseInUse, ClusterDegraded: see `choose_replica`.
     """
-    known = {replica.node_id for replica in survey.replicas}
-    if criteria.node_id and criteria.node_id not in known:
-        raise UnknownNode(node_id=criteria.node_id, known=", ".join(map(str, sorted(known))) or "none")
+    node_ids = {replica.node_id for replica in survey.replicas}
+    if criteria.node_id and criteria.node_id not in node_ids:
+        raise UnknownNode(node_id=criteria.node_id, known=", ".join(map(str, sorted(node_ids))) or "none")
     if survey.lease is not None:
-        raise lease_in_use(survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms)
-    if criteria.drain is Drain.NEVER:
-        return _serving(survey, criteria, "the request does not allow draining")
-    if criteria.drain is Drain.AUTO and not survey.allows_soft_drain:
-        return _serving(survey, criteria, "at the present level of the cluster, a drain would break requests")
+        raise build_lease_in_use_error(
+            survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms
+        )
+    if criteria.drain is DrainMode.NEVER:
+        return _rank_without_drain(survey, criteria, "the request does not allow draining")
+    if criteria.drain is DrainMode.AUTO and not survey.allows_soft_drain:
+        return _rank_without_drain(
+            survey, criteria, "at the present level of the cluster, a drain would break requests"
+        )
     try:
-        return _drained(survey, criteria)
+        return _rank_for_drain(survey, criteria)
     except ClusterDegraded as error:
         # It is useless to wait for a diverged replica.
-        patient = criteria.patient and not any(replica.diverged for replica in survey.replicas)
-        if criteria.drain is Drain.ALWAYS or patient:
+        wait_for_spare = criteria.wait_for_spare and not any(replica.diverged for replica in survey.replicas)
+        if criteria.drain is DrainMode.ALWAYS or wait_for_spare:
             raise
-        return _serving(survey, criteria, f"no replica can be drained: {error.fields['detail']}")
+        return _rank_without_drain(survey, criteria, f"no replica can be drained: {error.fields['detail']}")
 
 
-def _drained(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
+def _rank_for_drain(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[ReplicaCandidate]:
     if down := [replica for replica in survey.replicas if not replica.healthy or replica.diverged]:
         raise ClusterDegraded(detail="; ".join(f"node {replica.node_id} {replica.detail}" for replica in down))
-    against = {replica.node_id: _against(replica, criteria) for replica in survey.replicas}
-    _check_any(against, criteria)
+    exclusions = {replica.node_id: _find_exclusion_reason(replica, criteria) for replica in survey.replicas}
+    _require_eligible_replica(exclusions, criteria)
     # One replica is drained, and at least one other must serve in the meantime.
     serving = [replica for replica in survey.replicas if replica.serving]
     if len(serving) < 2:
         raise ClusterDegraded(detail=f"node {serving[0].node_id} is the only one that serves clients")
-    return _sorted(survey, criteria, against, drain=True, why="the other replicas serve")
+    return _sort_candidates(survey, criteria, exclusions, drain=True, drain_reason="the other replicas serve")
 
 
-def _serving(survey: ClusterSurvey, criteria: ReplicaCriteria, why: str) -> list[ReplicaCandidate]:
-    anew = replace(criteria, tried=frozenset())
-    against = {r.node_id: _against(r, anew) if r.healthy else r.detail or "is down" for r in survey.replicas}
-    _check_any(against, criteria)
-    return _sorted(survey, criteria, against, drain=False, why=why)
+def _rank_without_drain(survey: ClusterSurvey, criteria: ReplicaCriteria, drain_reason: str) -> list[ReplicaCandidate]:
+    retry_criteria = replace(criteria, tried=frozenset())
+    exclusions = {
+        replica.node_id: _find_exclusion_reason(replica, retry_criteria)
+        if replica.healthy
+        else replica.detail or "is down"
+        for replica in survey.replicas
+    }
+    _require_eligible_replica(exclusions, criteria)
+    return _sort_candidates(survey, criteria, exclusions, drain=False, drain_reason=drain_reason)
 
 
-def _check_any(against: Mapping[int, str], criteria: ReplicaCriteria) -> None:
-    if all(against.values()):
-        refusals = [f"node {node} {why}" for node, why in against.items() if criteria.node_id in (0, node)]
+def _require_eligible_replica(exclusions: Mapping[int, str], criteria: ReplicaCriteria) -> None:
+    if all(exclusions.values()):
+        refusals = [f"node {node} {reason}" for node, reason in exclusions.items() if criteria.node_id in (0, node)]
         raise ClusterDegraded(detail="; ".join(refusals) or "there is no node to choose from")
 
 
-def _sorted(
-    survey: ClusterSurvey, criteria: ReplicaCriteria, against: Mapping[int, str], *, drain: bool, why: str
+def _sort_candidates(
+    survey: ClusterSurvey, criteria: ReplicaCriteria, exclusions: Mapping[int, str], *, drain: bool, drain_reason: str
 ) -> list[ReplicaCandidate]:
-    def preference(replica: ReplicaStatus) -> tuple[bool, bool, bool, bool, int, int, int, bool, int]:
+    def build_sort_key(replica: ReplicaStatus) -> tuple[bool, bool, bool, bool, int, int, int, bool, int]:
         return (
-            bool(against[replica.node_id]),
+            bool(exclusions[replica.node_id]),
             replica.node_id in criteria.tried,
             replica.node_id == survey.leader_id,
             replica.node_id in criteria.failed,
             -replica.backup_priority,
             replica.long_reads,
-            survey.lag(replica) // LAG_STEP,
+            survey.compute_lag(replica) // LAG_STEP,
             replica.node_id == criteria.last_used,
             replica.node_id,
         )
@@ -238,17 +250,17 @@ def _sorted(
     return [
         ReplicaCandidate(
             node_id=replica.node_id,
-            eligible=not against[replica.node_id],
-            leads=replica.node_id == survey.leader_id,
-            why=against[replica.node_id] or _facts(survey, replica, criteria, drain=drain),
+            eligible=not exclusions[replica.node_id],
+            is_leader=replica.node_id == survey.leader_id,
+            reason=exclusions[replica.node_id] or _describe_candidate(survey, replica, criteria, drain=drain),
             drain=drain,
-            drain_why=why,
+            drain_reason=drain_reason,
         )
-        for replica in sorted(survey.replicas, key=preference)
+        for replica in sorted(survey.replicas, key=build_sort_key)
     ]
 
 
-def _against(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
+def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
     """Return why a healthy replica cannot be used, or an empty text."""
     if not replica.serving:
         return replica.detail or "serves no clients"
@@ -266,21 +278,26 @@ def _against(replica: ReplicaStatus, criteria: ReplicaCriteria) -> str:
     return ""
 
 
-def _facts(survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria, *, drain: bool) -> str:
-    lag, leads = survey.lag(replica), "leads; another node would become the leader first" if drain else "leads"
-    facts = [
-        leads if replica.node_id == survey.leader_id else "does not lead",
+def _describe_candidate(
+    survey: ClusterSurvey, replica: ReplicaStatus, criteria: ReplicaCriteria, *, drain: bool
+) -> str:
+    lag, leader_text = (
+        survey.compute_lag(replica),
+        "leads; another node would become the leader first" if drain else "leads",
+    )
+    remarks = [
+        leader_text if replica.node_id == survey.leader_id else "does not lead",
         "its last backup failed" if replica.node_id in criteria.failed else "",
         f"backup_priority {replica.backup_priority}" if replica.backup_priority else "",
         f"{replica.long_reads} long {'read' if replica.long_reads == 1 else 'reads'}" if replica.long_reads else "",
         f"{lag:,} log {'entry' if lag == 1 else 'entries'} behind" if lag else "",
         "was the last one used" if replica.node_id == criteria.last_used else "",
     ]
-    return ", ".join(fact for fact in facts if fact)
+    return ", ".join(remark for remark in remarks if remark)
 
 
 # How many characters of a content id messages show. They are enough to tell two ids apart.
-_SHOWN = 16
+_SHORT_ID_CHARACTERS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,7 +306,7 @@ class ReplicaContentId:
 
     node_id: int
     content_id: str = ""
-    why: str = ""
+    reason: str = ""
     # The node has no content id because its store is damaged.
     damaged: bool = False
     # The node has no content id because its records do not match its own checksums.
@@ -297,7 +314,7 @@ class ReplicaContentId:
     # The digest of its rolling checksums, which is known before any record is read. Empty: it has none.
     checksum: str = ""
     # Why it read all records again; empty if it did not.
-    reread_why: str = ""
+    reread_reason: str = ""
     # An earlier backup has found it to differ, so it read all records.
     was_diverged: bool = False
     # It took pages from the base without a check, as version 0.2.0 does.
@@ -305,7 +322,7 @@ class ReplicaContentId:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class ReplicaComparison:
     """The result of a verification.
 
     Attributes:
@@ -321,9 +338,9 @@ class Judgement:
     notes: tuple[str, ...]
 
 
-def judge(
+def compare_replicas(
     node_id: int, content_id: str, others: Sequence[ReplicaContentId], checksum: str = "", *, trusted_base: bool = False
-) -> Judgement:
+) -> ReplicaComparison:
     """Compare a replica's snapshot with the other replicas: first the checksums, and then the content ids.
 
     The majority of the nodes that answered is right. Without a majority it is unknown which replica is right, so the
@@ -337,76 +354,80 @@ def judge(
         checksum: that of the snapshot's records. Empty: its worker has an older version.
         trusted_base: the snapshot has pages from the base, and nothing has checked them.
     """
-    answers = [
+    results = [
         ReplicaContentId(node_id, content_id, checksum=checksum, mismatched=not content_id, trusted_base=trusted_base),
         *others,
     ]
-    faulty = {answer.node_id for answer in answers if answer.damaged or answer.mismatched or answer.was_diverged}
-    checksums = {answer.node_id: answer.checksum for answer in answers if answer.checksum}
-    right_checksum = _majority(checksums, without=faulty)
-    differences = _differences("checksum", checksums, right_checksum)
-    said = {answer.node_id: answer.content_id for answer in answers if answer.content_id}
-    right = _majority(said, without=faulty | differences.keys())
-    checked = {answer.content_id for answer in answers if answer.content_id and not answer.trusted_base}
-    only_base_agrees = right is not None and bool(checked) and right not in checked
+    faulty = {result.node_id for result in results if result.damaged or result.mismatched or result.was_diverged}
+    checksums = {result.node_id: result.checksum for result in results if result.checksum}
+    majority_checksum = _find_majority_digest(checksums, excluded_nodes=faulty)
+    differences = _describe_differences("checksum", checksums, majority_checksum)
+    content_ids = {result.node_id: result.content_id for result in results if result.content_id}
+    majority_id = _find_majority_digest(content_ids, excluded_nodes=faulty | differences.keys())
+    checked_ids = {result.content_id for result in results if result.content_id and not result.trusted_base}
+    only_base_agrees = majority_id is not None and bool(checked_ids) and majority_id not in checked_ids
     if only_base_agrees:
         # The majority may share a wrong base. It must not outvote a node that has read its records.
-        right = None
-    differences |= _differences("content id", said, right)
-    equal = {node for node in said if said[node] == right} - differences.keys()
-    diverged = differences.keys() | {answer.node_id for answer in answers if answer.damaged}
-    diverged |= {answer.node_id for answer in answers if answer.was_diverged} - equal
+        majority_id = None
+    differences |= _describe_differences("content id", content_ids, majority_id)
+    agreeing = {node for node in content_ids if content_ids[node] == majority_id} - differences.keys()
+    diverged = differences.keys() | {result.node_id for result in results if result.damaged}
+    diverged |= {result.node_id for result in results if result.was_diverged} - agreeing
     # If no replica matches its checksums, the cause is a bug in all of them. They must not all stop serving.
-    diverged |= {answer.node_id for answer in answers if answer.mismatched and equal}
-    notes = [note for answer in others for note in _answer_notes(answer)]
+    diverged |= {result.node_id for result in results if result.mismatched and agreeing}
+    notes = [note for result in others for note in _describe_replica_result(result)]
     notes += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
     refusal = None
-    if checksum and checksum != right_checksum:
-        refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(checksums, right_checksum))
+    if checksum and checksum != majority_checksum:
+        refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(checksums, majority_checksum))
     elif only_base_agrees:
-        detail = f"{_who_held_what(said, content_id)}; nodes of version 0.2.0 may share a wrong base, so upgrade them"
+        detail = f"{_format_digests_by_node(content_ids, content_id)}; nodes of version 0.2.0 may share a wrong base, so upgrade them"
         refusal = ReplicaDiverged(node_id=node_id, detail=detail)
-    elif content_id != right:
-        refusal = ReplicaDiverged(node_id=node_id, detail=_who_held_what(said, right))
-    elif len(said) > 1:
-        notes.append(f"{nodes_text(equal)} have the same content id at the log position: {_short(content_id)}")
-    return Judgement(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(equal)), tuple(notes))
+    elif content_id != majority_id:
+        refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
+    elif len(content_ids) > 1:
+        notes.append(
+            f"{format_node_ids(agreeing)} have the same content id at the log position: {_shorten_digest(content_id)}"
+        )
+    return ReplicaComparison(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(agreeing)), tuple(notes))
 
 
-def _majority(digests: Mapping[int, str], without: Set[int]) -> str | None:
-    """Return the digest that more than half of the nodes have, or None. The nodes in `without` are not counted."""
-    votes = Counter(digest for node, digest in digests.items() if node not in without)
+def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) -> str | None:
+    """Return the digest that more than half of the nodes have, or None. The nodes in `excluded_nodes` are not counted."""
+    votes = Counter(digest for node, digest in digests.items() if node not in excluded_nodes)
     return next((digest for digest, count in votes.items() if 2 * count > votes.total()), None)
 
 
-def _differences(kind: str, digests: Mapping[int, str], right: str | None) -> dict[int, str]:
+def _describe_differences(kind: str, digests: Mapping[int, str], majority_digest: str | None) -> dict[int, str]:
     """Return a text for each node whose digest is not the right one."""
     return {
-        node: f"its {kind} at the log position is {_short(digest)}, and that of the majority {_short(right)}"
+        node: f"its {kind} at the log position is {_shorten_digest(digest)}, and that of the majority {_shorten_digest(majority_digest)}"
         for node, digest in digests.items()
-        if right is not None and digest != right
+        if majority_digest is not None and digest != majority_digest
     }
 
 
-def _answer_notes(answer: ReplicaContentId) -> Iterator[str]:
-    if answer.reread_why:
-        yield reread_note(answer.node_id, answer.reread_why)
-    if answer.damaged:
-        yield f"node {answer.node_id} has a damaged store: {answer.why}"
-    elif not answer.content_id:
-        yield f"node {answer.node_id} was not verified: {answer.why}"
+def _describe_replica_result(result: ReplicaContentId) -> Iterator[str]:
+    if result.reread_reason:
+        yield format_reread_event(result.node_id, result.reread_reason)
+    if result.damaged:
+        yield f"node {result.node_id} has a damaged store: {result.reason}"
+    elif not result.content_id:
+        yield f"node {result.node_id} was not verified: {result.reason}"
 
 
-def reread_note(node_id: int, why: str) -> str:
+def format_reread_event(node_id: int, reason: str) -> str:
     """Return the line for the job's history that reports a second pass."""
-    return f"node {node_id} read all records again, because the base or a page stamp was wrong: {why}"
+    return f"node {node_id} read all records again, because the base or a page stamp was wrong: {reason}"
 
 
-def _who_held_what(said: dict[int, str], right: str | None) -> str:
-    groups = sorted((sorted(node for node in said if said[node] == found), found) for found in set(said.values()))
-    text = ", ".join(f"{nodes_text(nodes)} {_short(found)}" for nodes, found in groups)
-    return text if right is not None else f"{text}; there is no majority"
+def _format_digests_by_node(digests: dict[int, str], majority_digest: str | None) -> str:
+    groups = sorted(
+        (sorted(node for node in digests if digests[node] == digest), digest) for digest in set(digests.values())
+    )
+    text = ", ".join(f"{format_node_ids(nodes)} {_shorten_digest(digest)}" for nodes, digest in groups)
+    return text if majority_digest is not None else f"{text}; there is no majority"
 
 
-def _short(content_id: str) -> str:
-    return content_id[:_SHOWN]
+def _shorten_digest(content_id: str) -> str:
+    return content_id[:_SHORT_ID_CHARACTERS]

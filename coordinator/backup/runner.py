@@ -13,24 +13,32 @@ import structlog
 
 from coordinator.backup import cluster, effects
 from coordinator.backup.cluster import ReplicaVerification
-from coordinator.backup.effects import Answer, BackupEffect, Cancel, EffectFailed, JobInput, JournalLost, TimePassed
-from coordinator.backup.histories import Histories
-from coordinator.backup.machine import step, wake_at
+from coordinator.backup.effects import (
+    BackupEffect,
+    CancelRequested,
+    EffectFailed,
+    EffectResponse,
+    JobInput,
+    RecordingFailed,
+    TimePassed,
+)
+from coordinator.backup.lineage import LineageChecker
+from coordinator.backup.machine import compute_wake_ms, step_job
 from coordinator.backup.model import (
     BackupJob,
     BackupSize,
     BackupStep,
-    Failure,
-    Moment,
+    ClockReading,
+    JobFailure,
     SnapshotPosition,
-    job_message,
-    owns,
+    is_lease_of_job,
+    job_to_message,
 )
 from coordinator.backup.pacing import LatencyMonitor, Pacer
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease
-from coordinator.documents import StoredDocument
-from coordinator.repositories import Repositories, SnapshotOrigin, drafted
-from coordinator.runs import Feed, Recorder, RunHistory
+from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
+from coordinator.state.documents import StoredDocument
+from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
 from quiesce.client import Admin
 from quiesce.errors import (
     ChecksumMismatch,
@@ -41,19 +49,19 @@ from quiesce.errors import (
     QuiesceError,
     SnapshotWorkerFailed,
 )
-from quiesce.failpoints import reach
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.text import nodes_text, size_text
+from quiesce.text import format_node_ids, format_size
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce.v1.node_pb2 import NodeStatus, ServingState, SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
+from quiesce_core.base.failpoints import hit_failpoint
 
 log = structlog.get_logger()
 
-# Inputs wait here for less than a millisecond. If the queue is full, `_perform` waits.
-QUEUE = 256
+# Inputs wait here for less than a millisecond. If the queue is full, `_run_effect_task` waits.
+INPUT_QUEUE_SIZE = 256
 # Minimum time between two reports of progress. The step machine only needs to know that the worker is alive.
-SIGN_OF_LIFE_S = 0.5
+PROGRESS_INTERVAL_S = 0.5
 # Pause before the next try to release a lease, because the cluster may be electing a leader.
 RELEASE_PAUSE_S = 0.2
 
@@ -62,40 +70,40 @@ class BackupRunner:
     """One job on this coordinator, until its end is recorded or another coordinator takes it over.
 
     Args:
-        job: a new job, or one that another coordinator has left. `first` has its first effects.
+        job: a new job, or one that another coordinator has left. `first_effects` has its first effects.
         document: the job's document in `history`.
         histories: says whether the cluster may add a snapshot to a repository.
         nodes: the cluster.
         repositories: the repositories.
         clock: returns the time.
-        new_snapshot_id: creates a snapshot id.
+        build_snapshot_id: creates a snapshot id.
     """
 
     def __init__(
         self,
         job: BackupJob,
-        first: list[BackupEffect],
+        first_effects: list[BackupEffect],
         document: StoredDocument[BackupJob],
         *,
         history: RunHistory[BackupJob],
-        histories: Histories,
+        histories: LineageChecker,
         nodes: Admin,
         repositories: Repositories,
-        clock: Callable[[], Moment],
+        clock: Callable[[], ClockReading],
         new_snapshot_id: Callable[[], str],
     ) -> None:
         self.job = job
-        self.feed: Feed[JobProgress] = Feed()
-        self.recorder = Recorder(
+        self.feed: ProgressFeed[JobProgress] = ProgressFeed()
+        self.recorder = RunRecorder(
             history,
             document,
-            overtaken=lambda job, _: JobTakenOver(job_id=job.id),
+            build_conflict_error=lambda job, _: JobTakenOver(job_id=job.id),
             give_up_s=job.timeouts.lease_ms / 1000,
         )
         self.task: asyncio.Task[None] | None = None
         # Set if this coordinator stops following the job before the job has ended: the error for those who watch it.
-        self.gone: QuiesceError | None = None
-        self._first = first
+        self.detach_error: QuiesceError | None = None
+        self._first_effects = first_effects
         # From the latest survey. A survey precedes each request for a lease.
         self._allows_soft_drain = False
         self._histories = histories
@@ -103,91 +111,93 @@ class BackupRunner:
         self._repositories = repositories
         self._clock = clock
         self._new_snapshot_id = new_snapshot_id
-        self._inputs: asyncio.Queue[JobInput] = asyncio.Queue(QUEUE)
+        self._inputs: asyncio.Queue[JobInput] = asyncio.Queue(INPUT_QUEUE_SIZE)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._log = log.bind(job=job.id)
-        self._snapshot: SnapshotProgress | None = None
+        self._snapshot_progress: SnapshotProgress | None = None
         self._monitor: LatencyMonitor | None = None
 
     async def run(self) -> None:
-        """Run the job to its end. If another coordinator takes it over, stop early and set `gone`."""
+        """Run the job to its end. If another coordinator takes it over, stop early and set `detach_error`."""
         self.recorder.start()
-        work = asyncio.create_task(self._take_steps())
-        awaited: list[asyncio.Future[Any]] = [work, self.recorder.lost]
+        machine_task = asyncio.create_task(self._run_step_machine())
+        awaited: list[asyncio.Future[Any]] = [machine_task, self.recorder.lost]
         try:
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
-            if self._taken_over():
+            if self._detect_takeover():
                 return
-            if not work.done():
-                self._put(JournalLost(Failure.of(self.recorder.lost.result())))
-                await asyncio.wait({work})
-            if (error := work.exception()) is not None:
+            if not machine_task.done():
+                self._enqueue_input(RecordingFailed(JobFailure.from_error(self.recorder.lost.result())))
+                await asyncio.wait({machine_task})
+            if (error := machine_task.exception()) is not None:
                 # An unexpected error must not leave the job running for ever.
                 self._log.error("job failed unexpectedly", exc_info=error)
                 text = f"{type(error).__name__}: {error}; the replica returns when its lease ends"
-                self.job = self.job.failed(Failure.of(QuiesceError(detail=text)), self._clock().unix_ms, text)
-            self.recorder.put(self.job.recorded())
+                self.job = self.job.mark_failed(
+                    JobFailure.from_error(QuiesceError(detail=text)), self._clock().unix_ms, text
+                )
+            self.recorder.record_state(self.job.to_stored_state())
         finally:
             # Requests that still run here cannot harm the new coordinator, because the cluster refuses their older
             # fence.
-            work.cancel()
-            await asyncio.gather(work, return_exceptions=True)
+            machine_task.cancel()
+            await asyncio.gather(machine_task, return_exceptions=True)
 
-    async def recorded(self, timeout_s: float) -> None:
-        """Wait `timeout_s` seconds at most until the end is recorded. Set `gone` if another coordinator has the job."""
+    async def wait_end_recorded(self, timeout_s: float) -> None:
+        """Wait `timeout_s` seconds at most until the end is recorded. Set `detach_error` if another coordinator has the job."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self.recorder.flushed()
-        self._taken_over()
+                await self.recorder.wait_final_state_written()
+        self._detect_takeover()
 
-    def _taken_over(self) -> bool:
+    def _detect_takeover(self) -> bool:
         lost = self.recorder.lost
         error = lost.result() if lost.done() and not lost.cancelled() else None
         if isinstance(error, JobTakenOver):
-            self.gone = error
-        return self.gone is not None
+            self.detach_error = error
+        return self.detach_error is not None
 
-    def cancel(self, why: str) -> None:
+    def cancel(self, reason: str) -> None:
         """End the job soon. Nothing changes if its lease is already released."""
         if self.job.step not in (BackupStep.RETURN, BackupStep.DONE):
-            self._put(Cancel(why))
+            self._enqueue_input(CancelRequested(reason))
 
     def close(self) -> None:
         """Send the final state to all watchers, and end their streams."""
-        self._publish()
+        self._publish_progress()
         self.feed.close()
 
-    def _publish(self) -> None:
-        self.feed.publish(JobProgress(job=job_message(self.job), snapshot=self._snapshot))
+    def _publish_progress(self) -> None:
+        self.feed.publish(JobProgress(job=job_to_message(self.job), snapshot=self._snapshot_progress))
 
-    def _show(self, progress: SnapshotProgress) -> None:
-        self._snapshot = progress
-        self._publish()
+    def _set_snapshot_progress(self, progress: SnapshotProgress) -> None:
+        self._snapshot_progress = progress
+        self._publish_progress()
 
     # --- the step machine
 
-    async def _take_steps(self) -> None:
+    async def _run_step_machine(self) -> None:
         try:
-            self._changed()
-            self._start(self._first)
+            self._record_and_publish_state()
+            self._start_effects(self._first_effects)
             while self.job.running:
-                self._take(await self._next())
-            await self._finish()
+                self._process_input(await self._wait_for_input())
+            await self._wait_for_remaining_effects()
         finally:
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    def _put(self, received: JobInput) -> None:
-        # Progress may be lost when the queue is full. Final answers come from `_perform`, which waits.
+    def _enqueue_input(self, job_input: JobInput) -> None:
+        # Progress may be lost when the queue is full. Final answers come from `_run_effect_task`, which waits.
         try:
-            self._inputs.put_nowait(received)
+            self._inputs.put_nowait(job_input)
         except asyncio.QueueFull:
-            if not isinstance(received, Answer):
+            if not isinstance(job_input, EffectResponse):
                 raise
 
-    async def _next(self) -> JobInput:
-        wait_s = (wake_at(self.job) - self._clock().mono_ms) / 1000
+    async def _wait_for_input(self) -> JobInput:
+        wait_s = (compute_wake_ms(self.job) - self._clock().mono_ms) / 1000
         if wait_s <= 0:
             return TimePassed() if self._inputs.empty() else self._inputs.get_nowait()
         try:
@@ -196,30 +206,30 @@ class BackupRunner:
         except TimeoutError:
             return TimePassed()
 
-    def _take(self, received: JobInput) -> None:
-        before = self.job
-        self.job, wanted = step(before, received, self._clock())
-        for event in self.job.events[len(before.events) :]:
+    def _process_input(self, job_input: JobInput) -> None:
+        previous_job = self.job
+        self.job, new_effects = step_job(previous_job, job_input, self._clock())
+        for event in self.job.events[len(previous_job.events) :]:
             self._log.info("backup", step=event.step, what=event.text, node=self.job.node_id, epoch=self.job.epoch)
-        if (before.step, before.events) != (self.job.step, self.job.events):
-            self._changed()
-        self._start(wanted)
+        if (previous_job.step, previous_job.events) != (self.job.step, self.job.events):
+            self._record_and_publish_state()
+        self._start_effects(new_effects)
 
-    def _changed(self) -> None:
+    def _record_and_publish_state(self) -> None:
         if self.job.step is not BackupStep.SNAPSHOT:
-            self._snapshot = None
+            self._snapshot_progress = None
         # The end is recorded and published after all effects have finished.
         if self.job.running:
-            self.recorder.put(self.job.recorded())
-            self._publish()
+            self.recorder.record_state(self.job.to_stored_state())
+            self._publish_progress()
 
-    async def _finish(self) -> None:
+    async def _wait_for_remaining_effects(self) -> None:
         """Wait until running releases have finished, and release leases that were granted too late."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.job.timeouts.release_ms / 1000
         while self._tasks or not self._inputs.empty():
             while not self._inputs.empty():
-                self._take(self._inputs.get_nowait())
+                self._process_input(self._inputs.get_nowait())
             if self._tasks:
                 done, _ = await asyncio.wait(
                     self._tasks.values(), timeout=deadline - loop.time(), return_when=asyncio.FIRST_COMPLETED
@@ -229,137 +239,151 @@ class BackupRunner:
 
     # --- its effects
 
-    def _start(self, wanted: list[BackupEffect]) -> None:
-        for effect in wanted:
+    def _start_effects(self, new_effects: list[BackupEffect]) -> None:
+        for effect in new_effects:
             if isinstance(effect, effects.Abort):
-                if effect.ticket in self._tasks:
-                    self._tasks[effect.ticket].cancel()
+                if effect.request_id in self._tasks:
+                    self._tasks[effect.request_id].cancel()
                 continue
-            task = asyncio.create_task(self._perform(effect))
-            self._tasks[effect.ticket] = task
-            task.add_done_callback(lambda _, ticket=effect.ticket: self._tasks.pop(ticket, None))  # type: ignore[misc]
+            task = asyncio.create_task(self._run_effect_task(effect))
+            self._tasks[effect.request_id] = task
+            task.add_done_callback(lambda _, request_id=effect.request_id: self._tasks.pop(request_id, None))  # type: ignore[misc]
 
-    async def _perform(self, effect: BackupEffect) -> None:
+    async def _run_effect_task(self, effect: BackupEffect) -> None:
         name = type(effect).__name__
         try:
-            reach(f"coordinator.{name}.before")
-            answer = await self._carry_out(effect)
-            reach(f"coordinator.{name}.after")
+            hit_failpoint(f"coordinator.{name}.before")
+            response = await self._execute_effect(effect)
+            hit_failpoint(f"coordinator.{name}.after")
         except QuiesceError as error:
-            answer = EffectFailed(effect.ticket, Failure.of(error))
+            response = EffectFailed(effect.request_id, JobFailure.from_error(error))
         except TimeoutError:
-            late = DeadlineExceeded(operation=name, seconds=self.job.timeouts.renew_every_ms() / 1000)
-            answer = EffectFailed(effect.ticket, Failure.of(late))
+            timeout_error = DeadlineExceeded(
+                operation=name, seconds=self.job.timeouts.compute_renew_interval_ms() / 1000
+            )
+            response = EffectFailed(effect.request_id, JobFailure.from_error(timeout_error))
         except Exception as error:  # noqa: BLE001 — any error: the job must end and release its lease
             self._log.exception("step failed unexpectedly", effect=name)
-            answer = EffectFailed(effect.ticket, Failure.of(QuiesceError(detail=f"{type(error).__name__}: {error}")))
-        await self._inputs.put(answer)
+            response = EffectFailed(
+                effect.request_id, JobFailure.from_error(QuiesceError(detail=f"{type(error).__name__}: {error}"))
+            )
+        await self._inputs.put(response)
 
-    async def _carry_out(self, effect: BackupEffect) -> Answer:  # noqa: C901 — one flat table reads best
+    async def _execute_effect(self, effect: BackupEffect) -> EffectResponse:  # noqa: C901 — one flat table reads best
         """Carry out an effect and return its answer. Raises a QuiesceError if the effect fails."""
-        ticket, epoch = effect.ticket, effect.epoch
+        request_id, epoch = effect.request_id, effect.epoch
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
-                await self._histories.check(repository)
-                protection = self._repositories.known.expected(repository).to_message()
-                refused = await cluster.nodes_without_access(self._nodes, repository, protection, node_id)
-                return effects.RepositoryReady(ticket, tuple((node, Failure.of(error)) for node, error in refused))
+                await self._histories.check_history_conflicts(repository)
+                protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
+                refused = await cluster.find_nodes_without_access(self._nodes, repository, protection, node_id)
+                return effects.RepositoryReady(
+                    request_id, tuple((node, JobFailure.from_error(error)) for node, error in refused)
+                )
             case effects.SurveyCluster(pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
-                return effects.Surveyed(ticket, await self._survey(), self._new_snapshot_id())
+                return effects.ClusterSurveyed(request_id, await self._survey_cluster(), self._new_snapshot_id())
             case effects.TransferLeadership():
-                return effects.Transferred(ticket, await self._nodes.transfer_leadership(0))
+                return effects.LeadershipTransferred(request_id, await self._nodes.transfer_leadership(0))
             case effects.AcquireLease():
                 # If another coordinator has taken over the job, this fails before a lease is requested.
-                await self.recorder.written()
+                await self.recorder.wait_latest_state_written()
                 # Measure the latencies before the replica is drained.
                 self._monitor = LatencyMonitor(self._nodes, self.job.voters)
-                before = (await self._monitor.look()).wait
-                return effects.Acquired(ticket, await self._acquire(effect), before)
+                baseline = (await self._monitor.poll_latencies()).summary
+                return effects.LeaseAcquired(request_id, await self._acquire_lease(effect), baseline)
             case effects.AwaitDrained(node_id=node_id):
                 await cluster.await_drained(self._nodes, node_id, epoch)
-                return effects.Drained(ticket)
+                return effects.ReplicaDrained(request_id)
             case effects.ProposeCheckpoint():
-                at = await self._nodes.checkpoint(epoch, fence=self._fence(epoch), verify=True)
-                return effects.CheckpointProposed(ticket, SnapshotPosition(at.term, at.index, at.time_ms))
+                checkpoint = await self._nodes.checkpoint(epoch, fence=self._get_fence(epoch), verify=True)
+                return effects.CheckpointProposed(
+                    request_id, SnapshotPosition(checkpoint.term, checkpoint.index, checkpoint.time_ms)
+                )
             case effects.AwaitCheckpoint(node_id=node_id, index=index):
                 await cluster.await_checkpoint(self._nodes, node_id, epoch, index)
-                return effects.Checkpointed(ticket)
+                return effects.CheckpointReady(request_id)
             case effects.TakeSnapshot():
                 return await self._take_snapshot(effect)
             case effects.RenewLease(ttl_ms=ttl_ms, keep_serving=keep_serving):
                 await asyncio.sleep(effect.pause_ms / 1000)
                 async with asyncio.timeout(effect.timeout_ms / 1000):
-                    await self._nodes.renew_drain(epoch, ttl_ms, fence=self._fence(epoch), keep_serving=keep_serving)
-                return effects.Renewed(ticket)
+                    await self._nodes.renew_drain(
+                        epoch, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
+                    )
+                return effects.LeaseRenewed(request_id)
             case effects.MoveLease(node_id=node_id, ttl_ms=ttl_ms, keep_serving=keep_serving):
                 await self._nodes.move_drain(
-                    epoch, node_id, ttl_ms, fence=self._fence(epoch), keep_serving=keep_serving
+                    epoch, node_id, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
                 )
-                return effects.Moved(ticket, node_id)
+                return effects.LeaseMoved(request_id, node_id)
             case effects.FindLease(pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 # A suspended coordinator may have lost the job, and must not touch the lease of the new coordinator.
-                await self.recorder.written()
-                held = await self._own_lease()
-                if held is None:
-                    return effects.LeaseFound(ticket, 0, 0, self._new_snapshot_id())
-                return effects.LeaseFound(ticket, held.epoch, held.node_id, self._new_snapshot_id(), held.keep_serving)
+                await self.recorder.wait_latest_state_written()
+                lease = await self._fetch_own_lease()
+                if lease is None:
+                    return effects.LeaseFound(request_id, 0, 0, self._new_snapshot_id())
+                return effects.LeaseFound(
+                    request_id, lease.epoch, lease.node_id, self._new_snapshot_id(), lease.keep_serving
+                )
             case effects.TakeOver(owner=owner, ttl_ms=ttl_ms, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
-                return effects.TakenOver(ticket, (await self._nodes.take_over_drain(epoch, ttl_ms, owner)).fence)
+                return effects.LeaseTakenOver(
+                    request_id, (await self._nodes.take_over_drain(epoch, ttl_ms, owner)).fence
+                )
             case effects.Withdraw(repository=repository, snapshot_id=snapshot_id, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
-                why = f"job {self.job.id} went on without it"
-                withdrawn = await self._repositories.withdraw(repository, snapshot_id, why)
-                return effects.Settled(ticket, not withdrawn, self._new_snapshot_id())
+                reason = f"job {self.job.id} went on without it"
+                withdrawn = await self._repositories.withdraw_snapshot(repository, snapshot_id, reason)
+                return effects.PublicationSettled(request_id, not withdrawn, self._new_snapshot_id())
             case effects.Publish(repository=repository, draft=draft):
                 # A coordinator that takes over the job must know that the snapshot may already be published.
-                await self.recorder.written()
-                impact, replica_content_ids = await self._impact(effect), dict(effect.replica_content_ids)
+                await self.recorder.wait_latest_state_written()
+                impact, replica_content_ids = await self._build_impact_json(effect), dict(effect.replica_content_ids)
                 request, position = self.job.request, self.job.log_position
-                taken_ms, history = position.time_ms if position else 0, await self._histories.manifest_fields()
+                taken_ms, history = position.time_ms if position else 0, await self._histories.build_manifest_fields()
                 origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, history)
-                await self._repositories.publish(repository, draft, epoch, impact, replica_content_ids, origin)
-                return effects.Published(ticket)
+                await self._repositories.publish_snapshot(repository, draft, epoch, impact, replica_content_ids, origin)
+                return effects.SnapshotPublished(request_id)
             case effects.ReleaseLease():
-                await self._release(effect)
-                return effects.Released(ticket)
+                await self._release_lease(effect)
+                return effects.LeaseReleased(request_id)
             case effects.AwaitServing(node_id=node_id):
                 await cluster.await_serving(self._nodes, node_id)
-                return effects.Returned(ticket)
+                return effects.ReplicaServing(request_id)
         raise TypeError(effect)
 
-    def _fence(self, epoch: int) -> int:
+    def _get_fence(self, epoch: int) -> int:
         return self.job.fence if epoch == self.job.epoch else 0
 
-    async def _own_lease(self) -> CurrentLease | None:
+    async def _fetch_own_lease(self) -> CurrentLease | None:
         """Return the lease that this job holds, whichever coordinator acquired it."""
-        held = await cluster.lease_held(self._nodes)
-        return held if held is not None and owns(held.owner, self.job.id) else None
+        lease = await cluster.fetch_active_lease(self._nodes)
+        return lease if lease is not None and is_lease_of_job(lease.owner, self.job.id) else None
 
-    async def _survey(self) -> ClusterSurvey:
-        survey = await cluster.survey(self._nodes)
+    async def _survey_cluster(self) -> ClusterSurvey:
+        survey = await cluster.survey_cluster(self._nodes)
         self._allows_soft_drain = survey.allows_soft_drain
-        if survey.lease is not None and owns(survey.lease.owner, self.job.id):
-            # A previous coordinator requested this lease, and it was granted late. `_acquire` replaces it.
+        if survey.lease is not None and is_lease_of_job(survey.lease.owner, self.job.id):
+            # A previous coordinator requested this lease, and it was granted late. `_acquire_lease` replaces it.
             return replace(survey, lease=None)
         return survey
 
-    async def _acquire(self, effect: effects.AcquireLease) -> int:
+    async def _acquire_lease(self, effect: effects.AcquireLease) -> int:
         try:
-            return await self._drain(effect)
+            return await self._request_drain(effect)
         except LeaseInUse:
-            held = await self._own_lease()
-            if held is None:
+            lease = await self._fetch_own_lease()
+            if lease is None:
                 raise
-        if _is_requested(held, effect):
-            return held.epoch
-        await self._nodes.undrain(held.epoch, fence=held.fence)
-        return await self._drain(effect)
+        if _is_requested_lease(lease, effect):
+            return lease.epoch
+        await self._nodes.undrain(lease.epoch, fence=lease.fence)
+        return await self._request_drain(effect)
 
-    async def _drain(self, effect: effects.AcquireLease) -> int:
+    async def _request_drain(self, effect: effects.AcquireLease) -> int:
         try:
             lease = await self._nodes.drain(
                 effect.node_id,
@@ -371,26 +395,26 @@ class BackupRunner:
             )
         except (OutcomeUnknown, DeadlineExceeded):
             # The answer was lost, so this job may already hold the lease.
-            held = await cluster.lease_held(self._nodes)
-            if held is None or not _is_requested(held, effect):
+            active_lease = await cluster.fetch_active_lease(self._nodes)
+            if active_lease is None or not _is_requested_lease(active_lease, effect):
                 raise
-            return held.epoch
+            return active_lease.epoch
         return lease.epoch
 
-    async def _take_snapshot(self, effect: effects.TakeSnapshot) -> Answer:
+    async def _take_snapshot(self, effect: effects.TakeSnapshot) -> EffectResponse:
         job = self.job
         pacer = Pacer(
             self._nodes,
             self._monitor or LatencyMonitor(self._nodes, job.voters),
-            lambda clients: self._put(effects.Paced(effect.ticket, clients)),
+            lambda clients: self._enqueue_input(effects.ImpactReported(effect.request_id, clients)),
             epoch=effect.epoch,
-            fence=self._fence(effect.epoch),
+            fence=self._get_fence(effect.epoch),
             workers=(effect.node_id, *effect.verifying_nodes),
             budget_ms=effect.latency_budget_ms,
             rate_limit=effect.rate_limit,
             before=job.clients.before if job.clients is not None else None,
         )
-        wanted = ComputeContentIdRequest(
+        request = ComputeContentIdRequest(
             epoch=effect.epoch,
             repository=effect.repository,
             databases=effect.databases,
@@ -398,30 +422,33 @@ class BackupRunner:
         )
         # Give up on slow nodes before the step machine, which waits for `stall_ms`, gives up the whole snapshot.
         stall_s = self.job.timeouts.stall_ms / 2000
-        began = time.monotonic()
+        started_at = time.monotonic()
         verification = ReplicaVerification(
-            self._nodes, effect.verifying_nodes, wanted, stall_s=stall_s, read=pacer.read
+            self._nodes, effect.verifying_nodes, request, stall_s=stall_s, on_bytes_read=pacer.record_bytes_read
         )
         async with pacer, verification:
             try:
-                taken = await self._upload_pages(effect, pacer, verification)
+                upload = await self._upload_pages(effect, pacer, verification)
             except ChecksumMismatch as error:
                 # The other replicas show whether only this one is at fault.
-                taken = effects.Taken(effect.ticket, b"", mismatch=Failure.of(error))
-            self._put(effects.CheckpointRead(effect.ticket))
+                upload = effects.SnapshotUploaded(effect.request_id, b"", mismatch=JobFailure.from_error(error))
+            self._enqueue_input(effects.CheckpointRead(effect.request_id))
             # Another replica must not delay the backup for ever. It gets as much time again as the snapshot took.
-            within_s = max(stall_s, time.monotonic() - began)
-            replica_content_ids = await verification.finish(
-                within_s, lambda: self._put(effects.Progressed(effect.ticket))
+            timeout_s = max(stall_s, time.monotonic() - started_at)
+            replica_content_ids = await verification.collect_results(
+                timeout_s, lambda: self._enqueue_input(effects.SnapshotProgressed(effect.request_id))
             )
-        taken = replace(taken, replica_content_ids=replica_content_ids, clients=pacer.impact)
-        return replace(taken, notes=await self._record_verification(taken, effect.node_id))
+        upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
+        return replace(upload, notes=await self._record_verification(upload, effect.node_id))
 
-    async def _record_verification(self, taken: effects.Taken, node_id: int) -> tuple[str, ...]:
+    async def _record_verification(self, upload: effects.SnapshotUploaded, node_id: int) -> tuple[str, ...]:
         """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
-        judgement, position = taken.judge(node_id), self.job.log_position
-        known = {answer.node_id for answer in taken.replica_content_ids if answer.was_diverged}
-        diverged, cleared = sorted(set(judgement.diverged) - known), sorted(known.intersection(judgement.agreeing))
+        comparison, position = upload.compare_with_replicas(node_id), self.job.log_position
+        already_diverged = {replica.node_id for replica in upload.replica_content_ids if replica.was_diverged}
+        diverged, cleared = (
+            sorted(set(comparison.diverged) - already_diverged),
+            sorted(already_diverged.intersection(comparison.agreeing)),
+        )
         if position is None or not (diverged or cleared):
             return ()
         request = RecordVerificationRequest(index=position.index, diverged_nodes=diverged, cleared_nodes=cleared)
@@ -429,7 +456,7 @@ class BackupRunner:
             await self._nodes.record_verification(request)
         except QuiesceError as error:
             # A good snapshot must not be lost for this. The next backup tries again.
-            return (f"the serving state of {nodes_text({*diverged, *cleared})} is unchanged: {error.message()}",)
+            return (f"the serving state of {format_node_ids({*diverged, *cleared})} is unchanged: {error.message()}",)
         return (
             *(f"node {node} stops serving reads" for node in diverged),
             *(f"node {node} serves again: all its records equal those of the majority" for node in cleared),
@@ -437,65 +464,65 @@ class BackupRunner:
 
     async def _upload_pages(
         self, effect: effects.TakeSnapshot, pacer: Pacer, verification: ReplicaVerification
-    ) -> effects.Taken:
+    ) -> effects.SnapshotUploaded:
         request = TakeSnapshotRequest(
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
             repository=effect.repository,
-            protection=self._repositories.known.expected(effect.repository).to_message(),
+            protection=self._repositories.known_repositories.get_expected_protection(effect.repository).to_message(),
             databases=effect.databases,
             rate_limit=pacer.rate,
-            fence=self._fence(effect.epoch),
+            fence=self._get_fence(effect.epoch),
             max_response_bytes=MESSAGE_BYTES,
         )
-        seen, told_at, last = b"", 0.0, SnapshotProgress()
-        answers = self._nodes.take_snapshot(effect.node_id, request, idle_s=self.job.timeouts.stall_ms / 1000)
-        async with contextlib.aclosing(answers):  # type: ignore[type-var]
-            async for last in answers:
-                draft, state = last.manifest_draft, last.SerializeToString()
-                pacer.read(effect.node_id, last.bytes_read)
-                if last.pages_total:
-                    verification.begin(last.pages_total)
+        reported_state, reported_at, progress = b"", 0.0, SnapshotProgress()
+        responses = self._nodes.take_snapshot(effect.node_id, request, idle_s=self.job.timeouts.stall_ms / 1000)
+        async with contextlib.aclosing(responses):  # type: ignore[type-var]
+            async for progress in responses:
+                draft, state = progress.manifest_draft, progress.SerializeToString()
+                pacer.record_bytes_read(effect.node_id, progress.bytes_read)
+                if progress.pages_total:
+                    verification.start_requests(progress.pages_total)
                 if not draft:
-                    self._show(last)
+                    self._set_snapshot_progress(progress)
                 # A worker that repeats the same message is stuck, so only a changed message counts as progress.
-                if state != seen and time.monotonic() - told_at >= SIGN_OF_LIFE_S:
-                    seen, told_at = state, time.monotonic()
-                    self._put(effects.Progressed(effect.ticket))
-        if not last.manifest_draft:
+                if state != reported_state and time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+                    reported_state, reported_at = state, time.monotonic()
+                    self._enqueue_input(effects.SnapshotProgressed(effect.request_id))
+        if not progress.manifest_draft:
             detail = "it ended without a result"
             raise SnapshotWorkerFailed(node_id=effect.node_id, code="unknown", detail=detail)
         text = (
-            f"all pages are in the repository: {last.pages_done:,} pages, {last.records:,} records, "
-            f"{size_text(last.bytes_read)} read, {size_text(last.bytes_uploaded)} uploaded"
+            f"all pages are in the repository: {progress.pages_done:,} pages, {progress.records:,} records, "
+            f"{format_size(progress.bytes_read)} read, {format_size(progress.bytes_uploaded)} uploaded"
         )
-        shown = SnapshotProgress()
-        shown.CopyFrom(last)
-        shown.ClearField("manifest_draft")
-        self._show(shown)
-        manifest = drafted(last.manifest_draft)
+        final_progress = SnapshotProgress()
+        final_progress.CopyFrom(progress)
+        final_progress.ClearField("manifest_draft")
+        self._set_snapshot_progress(final_progress)
+        manifest = decode_draft(progress.manifest_draft)
         size = BackupSize(manifest.totals.bytes_raw, manifest.totals.bytes_uploaded)
-        return effects.Taken(
-            effect.ticket,
-            last.manifest_draft,
+        return effects.SnapshotUploaded(
+            effect.request_id,
+            progress.manifest_draft,
             text,
             manifest.content_id,
             size=size,
             checksum=manifest.records_checksum,
-            reread_why=manifest.reread_why,
+            reread_reason=manifest.reread_why,
             trusted_base=manifest.totals.pages_reused > 0 and not manifest.records_checksum,
         )
 
-    async def _release(self, effect: effects.ReleaseLease) -> None:
+    async def _release_lease(self, effect: effects.ReleaseLease) -> None:
         deadline = time.monotonic() + self.job.timeouts.release_ms / 1000
-        epoch, node_id, fence = effect.epoch, effect.node_id, self._fence(effect.epoch)
+        epoch, node_id, fence = effect.epoch, effect.node_id, self._get_fence(effect.epoch)
         while True:
             try:
                 if not epoch:
-                    held = await cluster.lease_held(self._nodes)
-                    if held is None or held.owner != effect.owner:
+                    lease = await cluster.fetch_active_lease(self._nodes)
+                    if lease is None or lease.owner != effect.owner:
                         return
-                    epoch, node_id, fence = held.epoch, held.node_id, held.fence
+                    epoch, node_id, fence = lease.epoch, lease.node_id, lease.fence
                 await self._nodes.undrain(epoch, fence=fence)
                 break
             except QuiesceError as error:
@@ -507,12 +534,12 @@ class BackupRunner:
             async with asyncio.timeout(2.0):
                 await self._nodes.delete_checkpoint(node_id, epoch, fence=fence)
 
-    async def _impact(self, effect: effects.Publish) -> dict[str, Any]:
+    async def _build_impact_json(self, effect: effects.Publish) -> dict[str, Any]:
         """Return the facts for the manifest: how long each state of the replica lasted, and when each step began."""
         job = self.job
         states: list[dict[str, Any]] = []
         with contextlib.suppress(QuiesceError):
-            states = _states(await self._nodes.status(effect.node_id, timeout_s=5.0), job.started_ms)
+            states = _list_serving_states(await self._nodes.status(effect.node_id, timeout_s=5.0), job.started_ms)
         return {
             "job_id": job.request.job_id,
             "node_id": effect.node_id,
@@ -524,25 +551,25 @@ class BackupRunner:
             "replicas": job.replicas,
             "confirmed": len(job.agreeing),
             "started_ms": job.started_ms,
-            "clients": job.clients.facts() if job.clients is not None else None,
+            "clients": job.clients.to_json() if job.clients is not None else None,
             "states": states,
             "steps": [{"step": event.step, "at_ms": event.at_ms, "text": event.text} for event in job.events],
         }
 
 
-def _is_requested(held: CurrentLease, effect: effects.AcquireLease) -> bool:
-    wanted = effect.owner, effect.node_id, effect.keep_serving
-    return (held.owner, held.node_id, held.keep_serving) == wanted
+def _is_requested_lease(lease: CurrentLease, effect: effects.AcquireLease) -> bool:
+    requested = effect.owner, effect.node_id, effect.keep_serving
+    return (lease.owner, lease.node_id, lease.keep_serving) == requested
 
 
-def _states(status: NodeStatus, since_ms: int) -> list[dict[str, Any]]:
+def _list_serving_states(status: NodeStatus, since_ms: int) -> list[dict[str, Any]]:
     # Start with the state that the node was in when the job began.
-    before = max((i for i, change in enumerate(status.history) if change.at_ms <= since_ms), default=0)
+    first_index = max((i for i, change in enumerate(status.history) if change.at_ms <= since_ms), default=0)
     return [
         {
             "state": ServingState.Name(change.state).removeprefix("SERVING_STATE_"),
             "at_ms": change.at_ms,
             "reason": change.reason,
         }
-        for change in status.history[before:]
+        for change in status.history[first_index:]
     ]

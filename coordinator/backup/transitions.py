@@ -24,21 +24,21 @@ from coordinator.backup.model import (
     BackupStep,
     ClientImpact,
     ClientLatency,
-    Failure,
+    ClockReading,
+    HeldLease,
     JobEvent,
-    Lease,
-    Moment,
+    JobFailure,
+    JobOutcome,
     SnapshotPosition,
-    Verdict,
-    blames_replica,
-    owner_of,
+    build_lease_owner,
+    is_replica_fault,
 )
-from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, choose
+from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, choose_replica
 from quiesce.errors import BackupFailed, LeaseLost, QuiesceError
-from quiesce.text import duration_text
+from quiesce.text import format_duration
 
 # Steps in which the job holds the lease and renews it.
-HOLDING = frozenset(
+LEASE_HOLDING_STEPS = frozenset(
     {
         BackupStep.DRAIN,
         BackupStep.PROPOSE,
@@ -54,41 +54,41 @@ HOLDING = frozenset(
 EVENT_LIMIT = 300
 
 
-class Turn:
+class Transition:
     """One call of `step`: the changed job, and the effects so far."""
 
-    def __init__(self, job: BackupJob, now: Moment) -> None:
+    def __init__(self, job: BackupJob, now: ClockReading) -> None:
         self.job = job
         self.now = now
         self._effects: list[BackupEffect] = []
 
-    def result(self) -> tuple[BackupJob, list[BackupEffect]]:
+    def get_result(self) -> tuple[BackupJob, list[BackupEffect]]:
         """Return the job and its effects."""
         return self.job, self._effects
 
-    def set(self, **changes: Any) -> None:
+    def update_job(self, **changes: Any) -> None:
         """Change fields of the job."""
         self.job = msgspec.structs.replace(self.job, **changes)
 
-    def note(self, text: str) -> None:
+    def add_event(self, text: str) -> None:
         """Add a line to the job's history."""
         events = self.job.events
         if len(events) >= EVENT_LIMIT and self.job.step not in (BackupStep.RELEASE, BackupStep.RETURN):
             return
         at_ms = max(self.now.unix_ms, events[-1].at_ms if events else 0)
-        self.set(events=(*events, JobEvent(at_ms, self.job.step.value, text)))
+        self.update_job(events=(*events, JobEvent(at_ms, self.job.step.value, text)))
 
-    def note_once(self, text: str) -> None:
+    def add_event_once(self, text: str) -> None:
         """Add a line to the job's history, unless the last line is the same."""
         if not self.job.events or self.job.events[-1].text != text:
-            self.note(text)
+            self.add_event(text)
 
-    def fail(self, failure: Failure | None) -> None:
+    def record_failure(self, failure: JobFailure | None) -> None:
         """Store the failure and the current step. A later attempt may still succeed."""
         if failure is not self.job.failure:
-            self.set(failure=failure, failed_at=self.job.step.value if failure is not None else "")
+            self.update_job(failure=failure, failed_at=self.job.step.value if failure is not None else "")
 
-    def limit_ms(self) -> int:
+    def get_step_timeout_ms(self) -> int:
         """Return the time limit of the current step."""
         timeouts = self.job.timeouts
         name = {BackupStep.SNAPSHOT: "stall_ms"}.get(self.job.step, f"{self.job.step.value}_ms")
@@ -96,131 +96,131 @@ class Turn:
             name = "recover_ms"
         return int(getattr(timeouts, name, 0))
 
-    def extend(self, wait_ms: int) -> None:
+    def extend_deadline(self, wait_ms: int) -> None:
         """Extend the deadline of the current step, because the job has made progress."""
-        self.set(deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms)
+        self.update_job(deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms)
 
-    def abort(self) -> None:
+    def abort_step_effect(self) -> None:
         """Cancel the effect that the job waits for."""
-        self._abort(self.job.ticket)
-        self.set(ticket=0)
+        self._abort_effect(self.job.ticket)
+        self.update_job(ticket=0)
 
-    def stop(self) -> None:
+    def abort_all_effects(self) -> None:
         """Cancel the effect that the job waits for, and a running renewal of the lease."""
-        self.abort()
+        self.abort_step_effect()
         if self.job.lease is not None:
-            self._abort(self.job.lease.renewing)
+            self._abort_effect(self.job.lease.renewal_request_id)
 
-    def _abort(self, ticket: int) -> None:
-        if ticket:
-            self._effects.append(effects.Abort(ticket, self.job.epoch))
+    def _abort_effect(self, request_id: int) -> None:
+        if request_id:
+            self._effects.append(effects.Abort(request_id, self.job.epoch))
 
-    def _ticket(self) -> int:
-        self.set(tickets=self.job.tickets + 1)
+    def _allocate_request_id(self) -> int:
+        self.update_job(tickets=self.job.tickets + 1)
         return self.job.tickets
 
-    def _owner(self) -> str:
-        return owner_of(self.job.request.job_id, self.job.resumed)
+    def _build_lease_owner(self) -> str:
+        return build_lease_owner(self.job.request.job_id, self.job.resumed)
 
-    def _enter(self, step: BackupStep, wait_ms: int) -> int:
-        ticket = self._ticket()
-        self.set(step=step, ticket=ticket, deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms)
-        return ticket
+    def _enter_step(self, step: BackupStep, wait_ms: int) -> int:
+        request_id = self._allocate_request_id()
+        self.update_job(step=step, ticket=request_id, deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms)
+        return request_id
 
     # --- the way there
 
-    def check(self) -> None:
+    def check_repository(self) -> None:
         """Check the repository, before any replica is drained."""
-        ticket = self._enter(BackupStep.CHECK, self.job.timeouts.check_ms)
+        request_id = self._enter_step(BackupStep.CHECK, self.job.timeouts.check_ms)
         request = self.job.request
         self._effects.append(
-            effects.CheckRepository(ticket, 0, request.repository, request.create_repository, request.node_id)
+            effects.CheckRepository(request_id, 0, request.repository, request.create_repository, request.node_id)
         )
 
-    def begin_again(self) -> None:
+    def restart_attempt(self) -> None:
         """Start the attempt again. It had no results yet."""
-        self.set(node_id=0, transferred=False, epoch=0, fence=0, log_position=None, snapshot_id="")
-        self.check()
+        self.update_job(node_id=0, transferred=False, epoch=0, fence=0, log_position=None, snapshot_id="")
+        self.check_repository()
 
     def survey_cluster(self, *, first: bool) -> None:
         """Survey the cluster. If not `first`, survey it again within the same deadline."""
         timeouts = self.job.timeouts
         if first:
-            ticket = self._enter(
+            request_id = self._enter_step(
                 BackupStep.CHOOSE, timeouts.choose_ms if self.job.attempt == 1 else timeouts.recover_ms
             )
         else:
-            ticket = self._ticket()
-            self.set(ticket=ticket)
-        self._effects.append(effects.SurveyCluster(ticket, 0, 0 if first else timeouts.poll_ms))
+            request_id = self._allocate_request_id()
+            self.update_job(ticket=request_id)
+        self._effects.append(effects.SurveyCluster(request_id, 0, 0 if first else timeouts.poll_ms))
 
-    def criteria(self, node_id: int, *, patient: bool) -> ReplicaCriteria:
+    def build_replica_criteria(self, node_id: int, *, wait_for_spare: bool) -> ReplicaCriteria:
         """Return the criteria for the choice of the replica.
 
         Args:
             node_id: the only node to use; 0: any.
-            patient: for the first half of the step, wait until the cluster can spare a replica.
+            wait_for_spare: for the first half of the step, wait until the cluster can spare a replica.
         """
         job, request = self.job, self.job.request
-        patient = patient and self.now.mono_ms < job.deadline - self.limit_ms() // 2
+        wait_for_spare = wait_for_spare and self.now.mono_ms < job.deadline - self.get_step_timeout_ms() // 2
         return ReplicaCriteria(
             node_id,
             tried=job.tried,
             last_used=request.last_used,
             failed=request.failed,
             drain=request.drain,
-            patient=patient,
+            wait_for_spare=wait_for_spare,
             checkpoint=None if job.log_position is None else (job.epoch, job.log_position.index),
         )
 
-    def transfer(self) -> None:
+    def transfer_leadership(self) -> None:
         """Make another node the leader."""
-        ticket = self._enter(BackupStep.TRANSFER, self.job.timeouts.transfer_ms)
-        self._effects.append(effects.TransferLeadership(ticket, 0, self.job.node_id))
+        request_id = self._enter_step(BackupStep.TRANSFER, self.job.timeouts.transfer_ms)
+        self._effects.append(effects.TransferLeadership(request_id, 0, self.job.node_id))
 
-    def acquire(self) -> None:
+    def acquire_lease(self) -> None:
         """Request the lease."""
         job = self.job
-        ticket = self._enter(BackupStep.ACQUIRE, job.timeouts.acquire_ms)
-        self.set(lease_requested=True, requested_at=self.now.mono_ms)
+        request_id = self._enter_step(BackupStep.ACQUIRE, job.timeouts.acquire_ms)
+        self.update_job(lease_requested=True, requested_at=self.now.mono_ms)
         reason, ttl_ms = f"snapshot {job.snapshot_id}", job.timeouts.lease_ms
-        owner, keep_serving = self._owner(), job.keep_serving
-        self._effects.append(effects.AcquireLease(ticket, 0, job.node_id, owner, reason, ttl_ms, keep_serving))
+        owner, keep_serving = self._build_lease_owner(), job.keep_serving
+        self._effects.append(effects.AcquireLease(request_id, 0, job.node_id, owner, reason, ttl_ms, keep_serving))
 
-    def acquire_serving(self, why: str) -> None:
+    def acquire_lease_without_drain(self, reason: str) -> None:
         """Request the lease without draining the replica."""
-        self.set(drains=False, drain_why=why, keep_serving=True)
-        self.note(f"node {self.job.node_id} keeps serving: {why}")
-        self.acquire()
+        self.update_job(drains=False, drain_why=reason, keep_serving=True)
+        self.add_event(f"node {self.job.node_id} keeps serving: {reason}")
+        self.acquire_lease()
 
-    def granted(self, epoch: int, before: ClientLatency | None) -> None:
+    def record_lease_granted(self, epoch: int, baseline: ClientLatency | None) -> None:
         """Record the lease, and the latencies of client calls before the backup."""
         budget_ms = self.job.timeouts.latency_budget_ms
-        self.set(epoch=epoch, fence=0, clients=ClientImpact(budget_ms, before))
-        self.renewed(self.job.requested_at)
-        self.note(f"node {self.job.node_id} {self._state()}, epoch {epoch}")
-        if before is not None and before.worst_us > budget_ms * 1000 > 0:
+        self.update_job(epoch=epoch, fence=0, clients=ClientImpact(budget_ms, baseline))
+        self.record_renewal(self.job.requested_at)
+        self.add_event(f"node {self.job.node_id} {self._describe_replica_state()}, epoch {epoch}")
+        if baseline is not None and baseline.worst_us > budget_ms * 1000 > 0:
             # The backup cannot meet its budget, however slowly it reads.
-            budget = duration_text(budget_ms / 1000)
-            self.note(f"before the backup, clients already {before.text()}, more than the budget of {budget}")
+            budget = format_duration(budget_ms / 1000)
+            self.add_event(f"before the backup, clients already {baseline.to_text()}, more than the budget of {budget}")
 
-    def paced(self, clients: ClientImpact) -> None:
+    def record_client_impact(self, clients: ClientImpact) -> None:
         """Record the impact on clients. The first time that the budget is exceeded, add a line to the history."""
-        before = self.job.clients
-        self.set(clients=clients)
-        if clients.over_budget_ms and not (before is not None and before.over_budget_ms):
-            budget = duration_text(clients.budget_ms / 1000)
-            self.note(f"clients wait longer than the budget of {budget}: the backup reads more slowly")
+        previous_impact = self.job.clients
+        self.update_job(clients=clients)
+        if clients.over_budget_ms and not (previous_impact is not None and previous_impact.over_budget_ms):
+            budget = format_duration(clients.budget_ms / 1000)
+            self.add_event(f"clients wait longer than the budget of {budget}: the backup reads more slowly")
 
-    def drain(self) -> None:
+    def await_drained(self) -> None:
         """Wait until the replica is drained, unless it keeps serving."""
         if self.job.keep_serving:
-            self.drained()
+            self.continue_after_drain()
             return
-        ticket = self._enter(BackupStep.DRAIN, self.job.timeouts.drain_ms)
-        self._effects.append(effects.AwaitDrained(ticket, self.job.epoch, self.job.node_id))
+        request_id = self._enter_step(BackupStep.DRAIN, self.job.timeouts.drain_ms)
+        self._effects.append(effects.AwaitDrained(request_id, self.job.epoch, self.job.node_id))
 
-    def drained(self) -> None:
+    def continue_after_drain(self) -> None:
         """Continue with the checkpoint. After a move of the lease it already exists."""
         if self.job.log_position is None:
             self.propose_checkpoint()
@@ -229,26 +229,26 @@ class Turn:
 
     def propose_checkpoint(self) -> None:
         """Write the checkpoint command, whose log position the snapshot will contain."""
-        ticket = self._enter(BackupStep.PROPOSE, self.job.timeouts.propose_ms)
-        self._effects.append(effects.ProposeCheckpoint(ticket, self.job.epoch))
+        request_id = self._enter_step(BackupStep.PROPOSE, self.job.timeouts.propose_ms)
+        self._effects.append(effects.ProposeCheckpoint(request_id, self.job.epoch))
 
     def await_checkpoint(self, log_position: SnapshotPosition) -> None:
         """Wait until the replica has taken the checkpoint."""
         if log_position != self.job.log_position:
-            self.set(log_position=log_position)
-            self.note(f"the log position is term {log_position.term}, index {log_position.index}")
-        ticket = self._enter(BackupStep.CHECKPOINT, self.job.timeouts.checkpoint_ms)
-        self._effects.append(effects.AwaitCheckpoint(ticket, self.job.epoch, self.job.node_id, log_position.index))
+            self.update_job(log_position=log_position)
+            self.add_event(f"the log position is term {log_position.term}, index {log_position.index}")
+        request_id = self._enter_step(BackupStep.CHECKPOINT, self.job.timeouts.checkpoint_ms)
+        self._effects.append(effects.AwaitCheckpoint(request_id, self.job.epoch, self.job.node_id, log_position.index))
 
     def take_snapshot(self) -> None:
         """Have the replica's worker upload the pages."""
         job = self.job
-        self.note("checkpoint created")
-        ticket = self._enter(BackupStep.SNAPSHOT, job.timeouts.stall_ms)
+        self.add_event("checkpoint created")
+        request_id = self._enter_step(BackupStep.SNAPSHOT, job.timeouts.stall_ms)
         request = job.request
         self._effects.append(
             effects.TakeSnapshot(
-                ticket,
+                request_id,
                 job.epoch,
                 job.node_id,
                 job.snapshot_id,
@@ -262,151 +262,165 @@ class Turn:
 
     # --- going on with another replica
 
-    def look_for_another(self, *, first: bool) -> None:
+    def survey_for_other_replica(self, *, first: bool) -> None:
         """Survey the cluster for another replica. If not `first`, survey it again within the same deadline."""
         if first:
             # A replica that hangs may still be working on its request.
-            self.abort()
-        ticket = (
-            self._enter(BackupStep.MOVE, self.job.timeouts.move_ms) if first else self._again_or_enter(BackupStep.MOVE)
+            self.abort_step_effect()
+        request_id = (
+            self._enter_step(BackupStep.MOVE, self.job.timeouts.move_ms)
+            if first
+            else self._enter_or_retry_step(BackupStep.MOVE)
         )
-        self._effects.append(effects.SurveyCluster(ticket, self.job.epoch, 0 if first else self.job.timeouts.poll_ms))
+        self._effects.append(
+            effects.SurveyCluster(request_id, self.job.epoch, 0 if first else self.job.timeouts.poll_ms)
+        )
 
     def move_lease(self, choice: ReplicaCandidate) -> None:
         """Move the lease to another replica."""
-        ticket = self._again_or_enter(BackupStep.MOVE)
+        request_id = self._enter_or_retry_step(BackupStep.MOVE)
         keep_serving = not choice.drain
-        self.set(
-            drains=choice.drain, drain_why=choice.drain_why, keep_serving=keep_serving, progress_at=self.now.mono_ms
+        self.update_job(
+            drains=choice.drain, drain_why=choice.drain_reason, keep_serving=keep_serving, progress_at=self.now.mono_ms
         )
         ttl_ms = self.job.timeouts.lease_ms
-        self._effects.append(effects.MoveLease(ticket, self.job.epoch, choice.node_id, ttl_ms, keep_serving))
+        self._effects.append(effects.MoveLease(request_id, self.job.epoch, choice.node_id, ttl_ms, keep_serving))
 
-    def fence(self, text: str) -> None:
+    def enter_fence_step(self, text: str) -> None:
         """Renew the lease once more: a job may publish only while it holds the lease."""
-        self.note(text or "all pages are in the repository")
+        self.add_event(text or "all pages are in the repository")
         # This renewal returns the replica to service, if it is still drained. From now on the job only needs the
         # repository.
-        self.set(keep_serving=True)
-        self._enter(BackupStep.FENCE, 0)
-        self.renew_fence(pause_ms=0)
+        self.update_job(keep_serving=True)
+        self._enter_step(BackupStep.FENCE, 0)
+        self.renew_before_publish(pause_ms=0)
 
-    def renew_fence(self, *, pause_ms: int) -> None:
+    def renew_before_publish(self, *, pause_ms: int) -> None:
         """Request the renewal that must precede the publication. The deadline is the end of the lease."""
         job = self.job
-        ticket = self._ticket()
-        until = job.lease.until if job.lease is not None else self.now.mono_ms
-        self.set(ticket=ticket, requested_at=self.now.mono_ms + pause_ms, deadline=until)
-        ttl_ms, timeout_ms = job.timeouts.lease_ms, job.timeouts.renew_every_ms()
-        self._effects.append(effects.RenewLease(ticket, job.epoch, ttl_ms, timeout_ms, job.keep_serving, pause_ms))
+        request_id = self._allocate_request_id()
+        expires_at = job.lease.expires_at if job.lease is not None else self.now.mono_ms
+        self.update_job(ticket=request_id, requested_at=self.now.mono_ms + pause_ms, deadline=expires_at)
+        ttl_ms, timeout_ms = job.timeouts.lease_ms, job.timeouts.compute_renew_interval_ms()
+        self._effects.append(effects.RenewLease(request_id, job.epoch, ttl_ms, timeout_ms, job.keep_serving, pause_ms))
 
-    def publish(self) -> None:
+    def publish_snapshot(self) -> None:
         """Write the manifest to the repository."""
         job = self.job
-        self.note(f"the lease of epoch {job.epoch} is still valid")
-        ticket = self._enter(BackupStep.PUBLISH, job.timeouts.publish_ms)
+        self.add_event(f"the lease of epoch {job.epoch} is still valid")
+        request_id = self._enter_step(BackupStep.PUBLISH, job.timeouts.publish_ms)
         self._effects.append(
-            effects.Publish(ticket, job.epoch, job.node_id, job.request.repository, job.draft, job.replica_content_ids)
+            effects.Publish(
+                request_id, job.epoch, job.node_id, job.request.repository, job.draft, job.replica_content_ids
+            )
         )
         # The draft may have several megabytes, and is no longer needed.
-        self.set(draft=b"")
+        self.update_job(draft=b"")
 
-    def settle(self, failure: Failure | None, *, pause_ms: int = 0) -> None:
+    def settle_publication(self, failure: JobFailure | None, *, pause_ms: int = 0) -> None:
         """Find out whether the snapshot was published. If not, prevent it for ever."""
-        self.set(unsettled=failure)
-        ticket, job = self._again_or_enter(BackupStep.SETTLE), self.job
-        self._effects.append(effects.Withdraw(ticket, job.epoch, job.request.repository, job.snapshot_id, pause_ms))
+        self.update_job(unsettled=failure)
+        request_id, job = self._enter_or_retry_step(BackupStep.SETTLE), self.job
+        self._effects.append(effects.Withdraw(request_id, job.epoch, job.request.repository, job.snapshot_id, pause_ms))
 
     # --- going on after another coordinator
 
-    def resume(self, text: str) -> None:
+    def resume_job(self, text: str) -> None:
         """Continue a job that this or another coordinator has left at any step."""
         job = self.job
         left_at = job.left_at if job.step is BackupStep.RESUME else job.step
-        self.set(left_at=left_at, resumed=job.resumed + 1, ticket=0, deadline=0, lease=None, draft=b"", unsettled=None)
-        self.note(text)
+        self.update_job(
+            left_at=left_at, resumed=job.resumed + 1, ticket=0, deadline=0, lease=None, draft=b"", unsettled=None
+        )
+        self.add_event(text)
         self.find_lease()
 
     def find_lease(self, *, pause_ms: int = 0) -> None:
         """Look up the lease that the job holds. The recorded state of the job may be older than the lease."""
-        ticket = self._again_or_enter(BackupStep.RESUME)
-        self._effects.append(effects.FindLease(ticket, self.job.epoch, self.job.request.job_id, pause_ms))
+        request_id = self._enter_or_retry_step(BackupStep.RESUME)
+        self._effects.append(effects.FindLease(request_id, self.job.epoch, self.job.request.job_id, pause_ms))
 
-    def take_over(self, *, pause_ms: int = 0) -> None:
+    def take_over_lease(self, *, pause_ms: int = 0) -> None:
         """Take over the lease. The previous coordinator is refused from then on."""
-        ticket, job = self._again_or_enter(BackupStep.RESUME), self.job
-        self.set(requested_at=self.now.mono_ms + pause_ms)
-        self._effects.append(effects.TakeOver(ticket, job.epoch, self._owner(), job.timeouts.lease_ms, pause_ms))
+        request_id, job = self._enter_or_retry_step(BackupStep.RESUME), self.job
+        self.update_job(requested_at=self.now.mono_ms + pause_ms)
+        self._effects.append(
+            effects.TakeOver(request_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms, pause_ms)
+        )
 
-    def _again_or_enter(self, step: BackupStep) -> int:
+    def _enter_or_retry_step(self, step: BackupStep) -> int:
         """Enter a step, or stay in it for another try within its deadline. Return the new ticket."""
         if self.job.step is not step or not self.job.deadline:
-            return self._enter(step, int(getattr(self.job.timeouts, f"{step.value}_ms")))
-        ticket = self._ticket()
-        self.set(ticket=ticket)
-        return ticket
+            return self._enter_step(step, int(getattr(self.job.timeouts, f"{step.value}_ms")))
+        request_id = self._allocate_request_id()
+        self.update_job(ticket=request_id)
+        return request_id
 
-    def taken_over(self, fence: int) -> None:
+    def record_takeover(self, fence: int) -> None:
         """Record that this coordinator has taken over the lease."""
-        self.set(fence=fence)
-        self.renewed(self.job.requested_at)
-        self.note(f"node {self.job.node_id} still {self._state()}, epoch {self.job.epoch}")
+        self.update_job(fence=fence)
+        self.record_renewal(self.job.requested_at)
+        self.add_event(f"node {self.job.node_id} still {self._describe_replica_state()}, epoch {self.job.epoch}")
 
-    def _state(self) -> str:
+    def _describe_replica_state(self) -> str:
         return "keeps serving, and has the lease" if self.job.keep_serving else "is drained"
 
     # --- the lease
 
-    def renew(self) -> None:
+    def renew_lease(self) -> None:
         """Renew the lease while the current step continues."""
         lease, timeouts = self.job.lease, self.job.timeouts
         if lease is None:
             return
-        ticket = self._ticket()
-        self.set(lease=replace(lease, renewing=ticket, requested_at=self.now.mono_ms))
-        timeout_ms, keep_serving = timeouts.renew_every_ms(), self.job.keep_serving
-        self._effects.append(effects.RenewLease(ticket, self.job.epoch, timeouts.lease_ms, timeout_ms, keep_serving))
+        request_id = self._allocate_request_id()
+        self.update_job(lease=replace(lease, renewal_request_id=request_id, requested_at=self.now.mono_ms))
+        timeout_ms, keep_serving = timeouts.compute_renew_interval_ms(), self.job.keep_serving
+        self._effects.append(
+            effects.RenewLease(request_id, self.job.epoch, timeouts.lease_ms, timeout_ms, keep_serving)
+        )
 
-    def back_in_service(self, why: str) -> None:
+    def return_replica_to_service(self, reason: str) -> None:
         """Return the replica to service at once. The job keeps the lease, and with it the checkpoint."""
         if self.job.lease is not None and not self.job.keep_serving:
-            self.set(keep_serving=True)
-            self.note(f"node {self.job.node_id} returns to service: {why}")
-            self.renew()
+            self.update_job(keep_serving=True)
+            self.add_event(f"node {self.job.node_id} returns to service: {reason}")
+            self.renew_lease()
 
-    def renewed(self, requested_at: int) -> None:
+    def record_renewal(self, requested_at: int) -> None:
         """Record a renewal. The lease lasts for its full time from `requested_at`, the time of the request."""
         timeouts = self.job.timeouts
-        until, renew_at = requested_at + timeouts.lease_ms, requested_at + timeouts.renew_every_ms()
+        expires_at, renew_at = requested_at + timeouts.lease_ms, requested_at + timeouts.compute_renew_interval_ms()
         # The renewal in FENCE may finish before an older one. The answer to the older one must not shorten the lease.
-        held = self.job.lease
-        self.set(lease=Lease(self.job.epoch, max(until, held.until if held else 0), renew_at))
+        lease = self.job.lease
+        self.update_job(lease=HeldLease(self.job.epoch, max(expires_at, lease.expires_at if lease else 0), renew_at))
 
-    def renew_later(self) -> None:
+    def schedule_renewal_retry(self) -> None:
         """Try the renewal again soon."""
         if self.job.lease is not None:
-            renew_at = self.now.mono_ms + self.job.timeouts.renew_again_ms()
-            self.set(lease=replace(self.job.lease, renewing=0, renew_at=renew_at))
+            renew_at = self.now.mono_ms + self.job.timeouts.compute_renew_retry_ms()
+            self.update_job(lease=replace(self.job.lease, renewal_request_id=0, renew_at=renew_at))
 
-    def release_stray(self, epoch: int) -> None:
+    def release_stray_lease(self, epoch: int) -> None:
         """Release a lease that this job does not use."""
         job = self.job
-        self._effects.append(effects.ReleaseLease(self._ticket(), epoch, job.node_id, self._owner()))
+        self._effects.append(
+            effects.ReleaseLease(self._allocate_request_id(), epoch, job.node_id, self._build_lease_owner())
+        )
 
     # --- the way back
 
-    def release(self) -> None:
+    def release_lease(self) -> None:
         """Cancel all running effects, and release the lease."""
-        self.stop()
+        self.abort_all_effects()
         job = self.job
-        ticket = self._enter(BackupStep.RELEASE, job.timeouts.release_ms)
-        self.set(lease=None, draft=b"")
-        self._effects.append(effects.ReleaseLease(ticket, job.epoch, job.node_id, self._owner()))
+        request_id = self._enter_step(BackupStep.RELEASE, job.timeouts.release_ms)
+        self.update_job(lease=None, draft=b"")
+        self._effects.append(effects.ReleaseLease(request_id, job.epoch, job.node_id, self._build_lease_owner()))
 
-    def next_attempt(self) -> None:
+    def start_next_attempt(self) -> None:
         """Start the next attempt."""
         job = self.job
-        self.set(
+        self.update_job(
             attempt=job.attempt + 1,
             node_id=0,
             transferred=False,
@@ -421,29 +435,29 @@ class Turn:
 
     def await_serving(self) -> None:
         """Wait until the replica serves again."""
-        self.note("lease released")
-        ticket = self._enter(BackupStep.RETURN, self.job.timeouts.return_ms)
-        self._effects.append(effects.AwaitServing(ticket, self.job.epoch, self.job.node_id))
+        self.add_event("lease released")
+        request_id = self._enter_step(BackupStep.RETURN, self.job.timeouts.return_ms)
+        self._effects.append(effects.AwaitServing(request_id, self.job.epoch, self.job.node_id))
 
-    def done(self, text: str) -> None:
+    def finish_job(self, text: str) -> None:
         """End the job."""
         if text:
-            self.note(text)
-        self.abort()
+            self.add_event(text)
+        self.abort_step_effect()
         verdict = self.job.verdict
-        self.set(
+        self.update_job(
             step=BackupStep.DONE, deadline=0, lease=None, draft=b"", ended_ms=max(self.now.unix_ms, self.job.started_ms)
         )
-        self.note("" if verdict is None else verdict.value)
+        self.add_event("" if verdict is None else verdict.value)
 
 
 # Temporary errors: the failed replica may be restarting, or a new leader has not heard from all nodes yet.
-_MOVE_LATER = frozenset({"CLUSTER_DEGRADED", "NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "OUTCOME_UNKNOWN"})
+_MOVE_RETRY_REASONS = frozenset({"CLUSTER_DEGRADED", "NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "OUTCOME_UNKNOWN"})
 
 
-def may_move(turn: Turn) -> bool:
+def can_move_lease(transition: Transition) -> bool:
     """Return whether another replica could continue at the same log position."""
-    job = turn.job
+    job = transition.job
     return (
         job.lease is not None
         and job.log_position is not None
@@ -451,101 +465,103 @@ def may_move(turn: Turn) -> bool:
     )
 
 
-def surveyed(turn: Turn, answer: effects.Surveyed) -> None:
+def move_lease_to_best_replica(transition: Transition, response: effects.ClusterSurveyed) -> None:
     """Move the lease to the best replica, unless that is a leader that would have to be drained."""
     try:
-        choice = choose(answer.survey, turn.criteria(0, patient=True))
+        choice = choose_replica(response.survey, transition.build_replica_criteria(0, wait_for_spare=True))
     except QuiesceError as error:
-        not_moved(turn, Failure.of(error))
+        handle_move_failure(transition, JobFailure.from_error(error))
         return
-    if choice.leads and choice.drain:
+    if choice.is_leader and choice.drain:
         # It would first have to hand over leadership, perhaps to the replica that has just failed.
-        give_up(turn)
+        abandon_log_position(transition)
     else:
-        turn.move_lease(choice)
+        transition.move_lease(choice)
 
 
-def moved(turn: Turn, node_id: int) -> None:
+def handle_lease_moved(transition: Transition, node_id: int) -> None:
     """Continue with the replica that has the lease now."""
-    job = turn.job
-    turn.set(node_id=node_id, attempt=job.attempt + 1)
-    turn.note(f"node {node_id} continues at the same log position, and node {job.node_id} returns to service")
-    turn.drain()
+    job = transition.job
+    transition.update_job(node_id=node_id, attempt=job.attempt + 1)
+    transition.add_event(
+        f"node {node_id} continues at the same log position, and node {job.node_id} returns to service"
+    )
+    transition.await_drained()
 
 
-def not_moved(turn: Turn, failure: Failure) -> None:
+def handle_move_failure(transition: Transition, failure: JobFailure) -> None:
     """After a temporary error, survey the cluster again until the step's deadline. Otherwise give up."""
-    if failure.reason in _MOVE_LATER:
-        turn.note_once(f"no other replica can continue yet: {failure.message}")
-        turn.look_for_another(first=False)
+    if failure.reason in _MOVE_RETRY_REASONS:
+        transition.add_event_once(f"no other replica can continue yet: {failure.message}")
+        transition.survey_for_other_replica(first=False)
     else:
-        give_up(turn)
+        abandon_log_position(transition)
 
 
-def give_up(turn: Turn) -> None:
+def abandon_log_position(transition: Transition) -> None:
     """Release the lease. The next attempt uses a new log position."""
-    turn.note("no other replica can continue at this log position")
-    turn.release()
+    transition.add_event("no other replica can continue at this log position")
+    transition.release_lease()
 
 
 # Errors that an election causes while the checkpoint command is written. The replica is not at fault.
-_PROPOSE_AGAIN = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN"})
+_PROPOSE_RETRY_REASONS = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN"})
 # Errors that a restart of the replica causes. If the request names this replica, it is tried again.
-_RESTARTED = frozenset({"UNAVAILABLE", "NO_CHECKPOINT"})
+_RESTART_REASONS = frozenset({"UNAVAILABLE", "NO_CHECKPOINT"})
 
 
-def end_or_elsewhere(turn: Turn, failure: Failure) -> None:
+def retry_or_fail_job(transition: Transition, failure: JobFailure) -> None:
     """Start another attempt if this failure allows one and attempts are left. Otherwise end the job as failed."""
-    job = turn.job
-    blamed = blames_replica(job.step, failure)
-    named = job.request.node_id != 0
-    again = job.step is BackupStep.PROPOSE and failure.reason in _PROPOSE_AGAIN
-    again = again or (blamed and named and failure.reason in _RESTARTED)
-    elsewhere = blamed and not named
-    if not (again or elsewhere) or job.attempt >= job.timeouts.attempts:
-        end(turn, Verdict.FAILED, failure)
+    job = transition.job
+    replica_at_fault = is_replica_fault(job.step, failure)
+    node_requested = job.request.node_id != 0
+    retry_same_node = job.step is BackupStep.PROPOSE and failure.reason in _PROPOSE_RETRY_REASONS
+    retry_same_node = retry_same_node or (replica_at_fault and node_requested and failure.reason in _RESTART_REASONS)
+    try_other_node = replica_at_fault and not node_requested
+    if not (retry_same_node or try_other_node) or job.attempt >= job.timeouts.attempts:
+        end_job(transition, JobOutcome.FAILED, failure)
         return
-    turn.note(f"failed on node {job.node_id}, attempt {job.attempt}: {failure.message}")
-    turn.fail(failure)
-    turn.set(tried=job.tried if again else job.tried | {job.node_id})
-    if elsewhere and may_move(turn):
-        turn.look_for_another(first=True)
+    transition.add_event(f"failed on node {job.node_id}, attempt {job.attempt}: {failure.message}")
+    transition.record_failure(failure)
+    transition.update_job(tried=job.tried if retry_same_node else job.tried | {job.node_id})
+    if try_other_node and can_move_lease(transition):
+        transition.survey_for_other_replica(first=True)
     else:
-        turn.release()
+        transition.release_lease()
 
 
-def start_again(turn: Turn, failure: Failure) -> None:
+def retry_after_lease_loss(transition: Transition, failure: JobFailure) -> None:
     """Start the next attempt after the lease has ended. No replica is at fault.
 
     The coordinator was suspended, or the cluster did not answer for the duration of the lease. A job whose coordinator
     died is started again as well.
     """
-    if turn.job.attempt >= turn.job.timeouts.attempts:
-        end(turn, Verdict.FAILED, failure)
+    if transition.job.attempt >= transition.job.timeouts.attempts:
+        end_job(transition, JobOutcome.FAILED, failure)
         return
-    turn.note(failure.message)
-    turn.fail(failure)
+    transition.add_event(failure.message)
+    transition.record_failure(failure)
     # The lease may still be valid in the cluster, because this coordinator counts its time from the request.
-    turn.release()
+    transition.release_lease()
 
 
-def end(turn: Turn, verdict: Verdict, failure: Failure | None) -> None:
+def end_job(transition: Transition, verdict: JobOutcome, failure: JobFailure | None) -> None:
     """Set the verdict of the job, and release its lease."""
-    turn.set(verdict=verdict, ending=None)
-    turn.fail(failure)
+    transition.update_job(verdict=verdict, ending=None)
+    transition.record_failure(failure)
     if failure is not None:
-        turn.note(failure.message)
-    if turn.job.lease_requested:
-        turn.release()
+        transition.add_event(failure.message)
+    if transition.job.lease_requested:
+        transition.release_lease()
     else:
-        turn.done("")
+        transition.finish_job("")
 
 
-def end_if_due(turn: Turn) -> bool:
+def end_job_if_pending(transition: Transition) -> bool:
     """End the job if that was decided earlier. Return whether it was."""
-    ending = turn.job.ending
+    ending = transition.job.ending
     if ending is not None:
-        end(turn, *ending)
+        end_job(transition, *ending)
     return ending is not None
 
 
@@ -553,91 +569,97 @@ def end_if_due(turn: Turn) -> bool:
 _BEFORE_LEASE = frozenset({BackupStep.CHECK, BackupStep.CHOOSE, BackupStep.TRANSFER, BackupStep.ACQUIRE})
 
 
-def lease_found(turn: Turn, found: effects.LeaseFound) -> None:
+def handle_lease_found(transition: Transition, response: effects.LeaseFound) -> None:
     """Take over the lease that the job holds. The recorded state of the job may be older than the lease."""
-    if found.epoch:
-        job = turn.job
-        same = found.epoch == job.epoch
-        turn.set(
-            epoch=found.epoch,
-            node_id=found.node_id,
+    if response.epoch:
+        job = transition.job
+        same_epoch = response.epoch == job.epoch
+        transition.update_job(
+            epoch=response.epoch,
+            node_id=response.node_id,
             lease_requested=True,
-            keep_serving=found.keep_serving,
-            log_position=job.log_position if same else None,
-            snapshot_id=job.snapshot_id or found.snapshot_id,
+            keep_serving=response.keep_serving,
+            log_position=job.log_position if same_epoch else None,
+            snapshot_id=job.snapshot_id or response.snapshot_id,
         )
-        turn.take_over()
+        transition.take_over_lease()
     else:
-        continue_job(turn)
+        continue_job(transition)
 
 
-def not_resumed(turn: Turn, failure: Failure) -> None:
+def handle_resume_failure(transition: Transition, failure: JobFailure) -> None:
     """Continue without the lease if it has ended. Otherwise ask again until the deadline."""
     if failure.reason == LeaseLost.reason():
-        continue_job(turn)
+        continue_job(transition)
     else:
-        turn.note_once(f"the job cannot continue yet: {failure.message}")
-        turn.find_lease(pause_ms=turn.job.timeouts.poll_ms)
+        transition.add_event_once(f"the job cannot continue yet: {failure.message}")
+        transition.find_lease(pause_ms=transition.job.timeouts.poll_ms)
 
 
-def too_late(turn: Turn, failure: Failure) -> None:
+def fail_resumed_job(transition: Transition, failure: JobFailure) -> None:
     """End the job: the cluster does not say what happened to its lease, or cannot store its state."""
-    if not (_decided(turn) or _settles(turn, failure) or end_if_due(turn)):
-        end(turn, Verdict.FAILED, failure)
+    if not (
+        _end_if_decided(transition) or _settle_if_maybe_published(transition, failure) or end_job_if_pending(transition)
+    ):
+        end_job(transition, JobOutcome.FAILED, failure)
 
 
-def continue_job(turn: Turn) -> None:
+def continue_job(transition: Transition) -> None:
     """Continue with the next step, with or without the lease."""
-    if not (_decided(turn) or _settles(turn, None) or end_if_due(turn)):
-        _take_up(turn)
+    if not (
+        _end_if_decided(transition) or _settle_if_maybe_published(transition, None) or end_job_if_pending(transition)
+    ):
+        _continue_attempt(transition)
 
 
-def _decided(turn: Turn) -> bool:
-    verdict = turn.job.verdict
+def _end_if_decided(transition: Transition) -> bool:
+    verdict = transition.job.verdict
     if verdict is not None:
-        end(turn, verdict, turn.job.failure)
+        end_job(transition, verdict, transition.job.failure)
     return verdict is not None
 
 
-def _settles(turn: Turn, failure: Failure | None) -> bool:
-    may_be_published = turn.job.left_at in (BackupStep.PUBLISH, BackupStep.SETTLE)
+def _settle_if_maybe_published(transition: Transition, failure: JobFailure | None) -> bool:
+    may_be_published = transition.job.left_at in (BackupStep.PUBLISH, BackupStep.SETTLE)
     if may_be_published:
-        turn.settle(failure)
+        transition.settle_publication(failure)
     return may_be_published
 
 
-def settled(turn: Turn, answer: effects.Settled) -> None:
+def handle_publication_settled(transition: Transition, response: effects.PublicationSettled) -> None:
     """Continue after it is certain whether the snapshot was published."""
-    job = turn.job
-    if answer.published:
-        turn.note(f"snapshot {job.snapshot_id} is published")
-        end(turn, Verdict.SUCCEEDED, None)
+    job = transition.job
+    if response.published:
+        transition.add_event(f"snapshot {job.snapshot_id} is published")
+        end_job(transition, JobOutcome.SUCCEEDED, None)
     elif job.unsettled is not None:
-        end(turn, Verdict.FAILED, job.unsettled)
-    elif not end_if_due(turn):
-        turn.set(snapshot_id=answer.snapshot_id)
-        _take_up(turn)
+        end_job(transition, JobOutcome.FAILED, job.unsettled)
+    elif not end_job_if_pending(transition):
+        transition.update_job(snapshot_id=response.snapshot_id)
+        _continue_attempt(transition)
 
 
-def _take_up(turn: Turn) -> None:
-    job = turn.job
+def _continue_attempt(transition: Transition) -> None:
+    job = transition.job
     if job.resumed > job.timeouts.resumptions:
         detail = f"it was interrupted {job.resumed} times: the coordinators failed repeatedly. See their logs"
-        end(turn, Verdict.FAILED, Failure.of(BackupFailed(step=job.left_at.value, detail=detail)))
+        end_job(
+            transition, JobOutcome.FAILED, JobFailure.from_error(BackupFailed(step=job.left_at.value, detail=detail))
+        )
     elif job.lease is None:
-        _without_lease(turn)
+        _continue_without_lease(transition)
     elif job.log_position is None:
-        turn.drain()
+        transition.await_drained()
     else:
-        turn.await_checkpoint(job.log_position)
+        transition.await_checkpoint(job.log_position)
 
 
-def _without_lease(turn: Turn) -> None:
-    job = turn.job
+def _continue_without_lease(transition: Transition) -> None:
+    job = transition.job
     if job.left_at in _BEFORE_LEASE:
-        turn.begin_again()
+        transition.restart_attempt()
     elif job.attempt >= job.timeouts.attempts:
-        end(turn, Verdict.FAILED, Failure.of(LeaseLost(epoch=job.epoch)))
+        end_job(transition, JobOutcome.FAILED, JobFailure.from_error(LeaseLost(epoch=job.epoch)))
     else:
-        turn.note(f"the lease of epoch {job.epoch} has ended")
-        turn.next_attempt()
+        transition.add_event(f"the lease of epoch {job.epoch} has ended")
+        transition.start_next_attempt()

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
-from coordinator.backup.model import Failure, Moment
-from coordinator.drills.temporary_cluster import CheckResult, ProcessFailed, TemporaryCluster
-from coordinator.repositories import Repositories
-from coordinator.runs import Feed, Recorder
+from coordinator.backup.model import ClockReading, JobFailure
+from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, TemporaryCluster
+from coordinator.repositories.access import Repositories
+from coordinator.state.runs import ProgressFeed, RunRecorder
 from quiesce import __version__
 from quiesce.errors import (
     DamagedObject,
@@ -28,11 +28,11 @@ from quiesce.errors import (
     IndexNotRestored,
     QuiesceError,
 )
-from quiesce.failpoints import reach
-from quiesce.repository.summary import DrillError, DrillRecord
 from quiesce.v1 import drill_pb2
 from quiesce.v1.drill_pb2 import DrillPart, DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.repository.summary import DrillError, DrillRecord
 
 log = structlog.get_logger("drill")
 Result = TypeVar("Result")
@@ -62,10 +62,10 @@ class DrillStep(StrEnum):
 
 
 # Once the result is decided, an interruption comes too late: the remaining steps are short.
-_DECIDED = (DrillStep.RECORD, DrillStep.CLEAN)
+_UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
 
 
-class Outcome(StrEnum):
+class DrillOutcome(StrEnum):
     """The result of a drill."""
 
     RUNNING = "running"
@@ -75,11 +75,11 @@ class Outcome(StrEnum):
     INTERRUPTED = "interrupted"
 
 
-_OUTCOMES = {
-    Outcome.RUNNING: drill_pb2.DRILL_OUTCOME_RUNNING,
-    Outcome.VERIFIED: drill_pb2.DRILL_OUTCOME_VERIFIED,
-    Outcome.FAILED: drill_pb2.DRILL_OUTCOME_FAILED,
-    Outcome.INTERRUPTED: drill_pb2.DRILL_OUTCOME_INTERRUPTED,
+_PROTO_OUTCOMES = {
+    DrillOutcome.RUNNING: drill_pb2.DRILL_OUTCOME_RUNNING,
+    DrillOutcome.VERIFIED: drill_pb2.DRILL_OUTCOME_VERIFIED,
+    DrillOutcome.FAILED: drill_pb2.DRILL_OUTCOME_FAILED,
+    DrillOutcome.INTERRUPTED: drill_pb2.DRILL_OUTCOME_INTERRUPTED,
 }
 
 
@@ -94,7 +94,7 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     started_ms: int
     ended_ms: int = 0
     # RUNNING until the temporary cluster is removed.
-    outcome: Outcome = Outcome.RUNNING
+    outcome: DrillOutcome = DrillOutcome.RUNNING
     step: DrillStep = DrillStep.CHOOSE
     # Duration of each finished step in milliseconds.
     parts: tuple[tuple[str, int], ...] = ()
@@ -104,7 +104,7 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     index_entries: int = 0
     links: int = 0
     dangling_links: int = 0
-    failure: Failure | None = None
+    failure: JobFailure | None = None
     # The coordinator that runs the drill, and the time of its last update.
     owner: str = ""
     seen_ms: int = 0
@@ -112,13 +112,13 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def running(self) -> bool:
         """Whether the drill has not ended."""
-        return self.outcome is Outcome.RUNNING
+        return self.outcome is DrillOutcome.RUNNING
 
-    def error(self) -> QuiesceError | None:
+    def get_error(self) -> QuiesceError | None:
         """Return why the drill has not verified the snapshot."""
-        return self.failure.error() if self.failure is not None else None
+        return self.failure.to_error() if self.failure is not None else None
 
-    def failed(self, detail: str) -> DrillFailed:
+    def build_step_error(self, detail: str) -> DrillFailed:
         """Return an error for the current step."""
         return DrillFailed(
             drill_id=self.id,
@@ -128,18 +128,18 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
             detail=detail.rstrip("."),
         )
 
-    def ended(self, outcome: Outcome, error: QuiesceError | None, now_ms: int) -> Drill:
+    def with_outcome(self, outcome: DrillOutcome, error: QuiesceError | None, now_ms: int) -> Drill:
         """Return the drill after its end."""
         return msgspec.structs.replace(
             self,
             outcome=outcome,
             step=DrillStep.DONE,
-            failure=Failure.of(error) if error is not None else None,
+            failure=JobFailure.from_error(error) if error is not None else None,
             ended_ms=max(now_ms, self.started_ms),
         )
 
 
-class TimeLimits(msgspec.Struct, frozen=True):
+class DrillTimeouts(msgspec.Struct, frozen=True):
     """Time limit of each step in milliseconds. RESTORE and CHECK may take any time while they make progress."""
 
     choose_ms: int = 30_000
@@ -151,7 +151,7 @@ class TimeLimits(msgspec.Struct, frozen=True):
     record_ms: int = 60_000
     clean_ms: int = 60_000
 
-    def of(self, step: DrillStep) -> int:
+    def get_step_timeout_ms(self, step: DrillStep) -> int:
         """Return the time limit of a step."""
         return int(getattr(self, f"{step}_ms", self.stall_ms))
 
@@ -164,7 +164,7 @@ class DrillStopped(Exception):
         self.error = error
 
 
-class Interrupted(DrillStopped):
+class DrillInterrupted(DrillStopped):
     """The drill ends without a verdict on the snapshot."""
 
 
@@ -177,7 +177,7 @@ class RunningDrill:
 
     Args:
         drill: its first state.
-        limits: the time limits of the steps.
+        timeouts: the time limits of the steps.
         repositories: the repositories.
         cluster: the temporary cluster.
         clock: returns the time.
@@ -187,25 +187,25 @@ class RunningDrill:
     def __init__(
         self,
         drill: Drill,
-        limits: TimeLimits,
+        timeouts: DrillTimeouts,
         *,
         repositories: Repositories,
         cluster: TemporaryCluster,
-        clock: Callable[[], Moment],
-        recorder: Recorder[Drill],
+        clock: Callable[[], ClockReading],
+        recorder: RunRecorder[Drill],
     ) -> None:
         self.drill = drill
         self.recorder = recorder
-        self.feed: Feed[DrillProgress] = Feed()
+        self.feed: ProgressFeed[DrillProgress] = ProgressFeed()
         self.task: asyncio.Task[None] | None = None
-        self._limits = limits
+        self._timeouts = timeouts
         self._repositories = repositories
         self._cluster = cluster
         self._clock = clock
         self._interruption: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         # Monotonic milliseconds. Each sign of progress moves the deadline.
-        self._deadline = 0
-        self._given_up: set[asyncio.Task[Any]] = set()
+        self._deadline_ms = 0
+        self._abandoned_tasks: set[asyncio.Task[Any]] = set()
 
     def interrupt(self, error: QuiesceError) -> None:
         """End the drill soon, without a verdict on the snapshot. This has no effect if the result is decided."""
@@ -214,26 +214,26 @@ class RunningDrill:
 
     async def run(self) -> None:
         """Perform all steps. The temporary cluster is removed even if this call is cancelled."""
-        outcome, error = Outcome.VERIFIED, None
+        outcome, error = DrillOutcome.VERIFIED, None
         try:
             await self._restore_and_check()
             # A verification counts only if it is recorded beside the snapshot.
-            await self._record(None)
+            await self._store_result_in_repository(None)
         except SnapshotRejected as rejected:
-            outcome, error = Outcome.FAILED, rejected.error
+            outcome, error = DrillOutcome.FAILED, rejected.error
             with contextlib.suppress(QuiesceError):
-                await self._record(error)
-        except Interrupted as interrupted:
-            outcome, error = Outcome.INTERRUPTED, interrupted.error
+                await self._store_result_in_repository(error)
+        except DrillInterrupted as interrupted:
+            outcome, error = DrillOutcome.INTERRUPTED, interrupted.error
         except QuiesceError as failure:
             # The machine may be at fault, not the snapshot.
-            outcome, error = Outcome.FAILED, failure
+            outcome, error = DrillOutcome.FAILED, failure
         except Exception as bug:  # an unexpected error must not leave the drill running for ever
             log.exception("restore drill failed unexpectedly", id=self.drill.id)
-            outcome, error = Outcome.FAILED, QuiesceError(detail=f"{type(bug).__name__}: {bug}")
+            outcome, error = DrillOutcome.FAILED, QuiesceError(detail=f"{type(bug).__name__}: {bug}")
         finally:
-            await self._clean()
-        self.drill = self.drill.ended(outcome, error, self._clock().unix_ms)
+            await self._remove_temporary_cluster()
+        self.drill = self.drill.with_outcome(outcome, error, self._clock().unix_ms)
         log.info("restore drill ended", id=self.drill.id, outcome=outcome, error=error and str(error))
 
     async def _restore_and_check(self) -> None:
@@ -241,42 +241,46 @@ class RunningDrill:
 
         Raises:
             SnapshotRejected: the snapshot is at fault.
-            Interrupted: the drill was interrupted.
+            DrillInterrupted: the drill was interrupted.
             QuiesceError: a step failed for another reason.
         """
         cluster, repository = self._cluster, self.drill.repository
-        manifest = await self._step(DrillStep.CHOOSE, self._repositories.manifest(repository, self.drill.snapshot_id))
-        self._set(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
-        protection = self._repositories.known.expected(repository).to_message()
-        await self._step(DrillStep.START, cluster.start(manifest))
+        manifest = await self._run_step(
+            DrillStep.CHOOSE, self._repositories.find_manifest(repository, self.drill.snapshot_id)
+        )
+        self._update_drill(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
+        protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
+        await self._run_step(DrillStep.START, cluster.start(manifest))
         try:
-            restored = await self._step(
+            restored = await self._run_step(
                 DrillStep.RESTORE,
                 cluster.restore(
-                    repository, protection, manifest.snapshot_id, lambda restore: self._advance(restore=restore)
+                    repository, protection, manifest.snapshot_id, lambda restore: self._report_progress(restore=restore)
                 ),
             )
         except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:
             raise SnapshotRejected(error) from error
-        self._set(records=restored.records, index_entries=restored.index_entries)
-        expected = {database.name: database.records for database in manifest.databases}
-        self._require(compare_counts(expected, await self._step(DrillStep.COUNT, cluster.count())))
-        await self._step(DrillStep.STOP, cluster.stop())
-        found = await self._step(DrillStep.CHECK, cluster.check(self._advance))
-        self._set(links=found.links, dangling_links=found.dangling_links)
-        self._require(compare_check(manifest.content_id, expected, found))
+        self._update_drill(records=restored.records, index_entries=restored.index_entries)
+        expected_counts = {database.name: database.records for database in manifest.databases}
+        self._reject_on_difference(
+            find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
+        )
+        await self._run_step(DrillStep.STOP, cluster.stop())
+        check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
+        self._update_drill(links=check_result.links, dangling_links=check_result.dangling_links)
+        self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
 
-    def _require(self, difference: str) -> None:
+    def _reject_on_difference(self, difference: str) -> None:
         if difference:
-            raise SnapshotRejected(self.drill.failed(difference))
+            raise SnapshotRejected(self.drill.build_step_error(difference))
 
-    async def _record(self, error: QuiesceError | None) -> None:
-        record = record_beside_snapshot(self.drill, error, self._clock().unix_ms)
-        await self._step(DrillStep.RECORD, self._repositories.put_drill(self.drill.repository, record))
+    async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
+        record = build_drill_record(self.drill, error, self._clock().unix_ms)
+        await self._run_step(DrillStep.RECORD, self._repositories.put_drill_record(self.drill.repository, record))
 
-    async def _clean(self) -> None:
+    async def _remove_temporary_cluster(self) -> None:
         try:
-            await self._step(DrillStep.CLEAN, self._cluster.clean())
+            await self._run_step(DrillStep.CLEAN, self._cluster.clean())
         except QuiesceError as error:
             # Leftover files are removed before the next drill, and when a coordinator starts.
             log.warning("files of a restore drill were not removed", id=self.drill.id, error=error.message())
@@ -284,107 +288,109 @@ class RunningDrill:
             await self._cluster.clean()
             raise
 
-    async def _step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
+    async def _run_step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
         """Perform one step, and return its result. A step that does not end in time is cancelled, but not awaited.
 
         Raises:
             DeadlineExceeded: the step made no progress for too long.
-            Interrupted: the drill was interrupted.
+            DrillInterrupted: the drill was interrupted.
             QuiesceError: the step failed.
         """
-        began = self._clock().mono_ms
-        self._deadline = began + self._limits.of(step)
-        self._set(step=step)
+        started_ms = self._clock().mono_ms
+        self._deadline_ms = started_ms + self._timeouts.get_step_timeout_ms(step)
+        self._update_drill(step=step)
         log.info("restore drill", id=self.drill.id, step=step, snapshot=self.drill.snapshot_id)
-        self.put()
-        self.publish()
-        reach(f"drill.{step}.before")
+        self.save_state()
+        self.publish_progress()
+        hit_failpoint(f"drill.{step}.before")
         task = asyncio.create_task(work)
         try:
-            await self._wait(task, began)
+            await self._wait_for_step(task, started_ms)
             result = task.result()
         except (QuiesceError, DrillStopped):
             raise
         except ProcessFailed as error:
-            raise self.drill.failed(str(error)) from error
+            raise self.drill.build_step_error(str(error)) from error
         except Exception as error:
             log.exception("step of a restore drill failed", step=step)
             raise QuiesceError(detail=f"{type(error).__name__}: {error}") from error
         finally:
             if not task.done():
                 task.cancel()
-                self._given_up.add(task)
-                task.add_done_callback(self._forget)
-            self._set(parts=(*self.drill.parts, (step.value, self._clock().mono_ms - began)))
-        reach(f"drill.{step}.after")
+                self._abandoned_tasks.add(task)
+                task.add_done_callback(self._reap_abandoned_task)
+            self._update_drill(parts=(*self.drill.parts, (step.value, self._clock().mono_ms - started_ms)))
+        hit_failpoint(f"drill.{step}.after")
         return result
 
-    async def _wait(self, task: asyncio.Task[Any], began: int) -> None:
+    async def _wait_for_step(self, task: asyncio.Task[Any], started_ms: int) -> None:
         """Wait for the end of a step. Raise DeadlineExceeded or Interrupted if that must not be awaited."""
-        others = set() if self.drill.step in _DECIDED else {self._interruption}
+        interruptions = set() if self.drill.step in _UNINTERRUPTIBLE_STEPS else {self._interruption}
         while not task.done():
-            late_ms = self._clock().mono_ms - self._deadline
-            await asyncio.wait({task, *others}, timeout=max(-late_ms / 1000, 0), return_when=asyncio.FIRST_COMPLETED)
+            late_ms = self._clock().mono_ms - self._deadline_ms
+            await asyncio.wait(
+                {task, *interruptions}, timeout=max(-late_ms / 1000, 0), return_when=asyncio.FIRST_COMPLETED
+            )
             if task.done():
                 return
-            if others and self._interruption.done():
-                raise Interrupted(self._interruption.result())
-            if self._clock().mono_ms >= self._deadline:
+            if interruptions and self._interruption.done():
+                raise DrillInterrupted(self._interruption.result())
+            if self._clock().mono_ms >= self._deadline_ms:
                 await asyncio.wait({task}, timeout=_GRACE_S)
-                if not task.done() and self._clock().mono_ms >= self._deadline:
-                    seconds = f"{(self._clock().mono_ms - began) / 1000:g}"
+                if not task.done() and self._clock().mono_ms >= self._deadline_ms:
+                    seconds = f"{(self._clock().mono_ms - started_ms) / 1000:g}"
                     raise DeadlineExceeded(operation=f"The step {self.drill.step} of the drill", seconds=seconds)
 
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._given_up.discard(task)
+    def _reap_abandoned_task(self, task: asyncio.Task[Any]) -> None:
+        self._abandoned_tasks.discard(task)
         if not task.cancelled():
             # Otherwise asyncio reports an error that no code has read.
             task.exception()
 
-    def _advance(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
-        self._deadline = self._clock().mono_ms + self._limits.of(self.drill.step)
-        self.publish(done, total, restore)
+    def _report_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
+        self._deadline_ms = self._clock().mono_ms + self._timeouts.get_step_timeout_ms(self.drill.step)
+        self.publish_progress(done, total, restore)
 
-    def _set(self, **changes: Any) -> None:
+    def _update_drill(self, **changes: Any) -> None:
         self.drill = msgspec.structs.replace(self.drill, **changes)
 
-    def put(self) -> None:
+    def save_state(self) -> None:
         """Write the current state to the cluster."""
-        self._set(seen_ms=self._clock().unix_ms)
-        self.recorder.put(self.drill)
+        self._update_drill(seen_ms=self._clock().unix_ms)
+        self.recorder.record_state(self.drill)
 
-    def publish(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
+    def publish_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
         """Send the current state, and the progress of the step, to all watchers."""
-        self.feed.publish(DrillProgress(drill=drill_message(self.drill), done=done, total=total, restore=restore))
+        self.feed.publish(DrillProgress(drill=drill_to_message(self.drill), done=done, total=total, restore=restore))
 
 
-def compare_counts(expected: Mapping[str, int], found: Mapping[str, int]) -> str:
+def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:
     """Return the first database whose number of records differs from the snapshot, as text; empty if there is none."""
-    if missing := sorted(expected.keys() - found.keys()):
+    if missing := sorted(expected.keys() - actual.keys()):
         return f"database {missing[0]} is not there"
-    if foreign := sorted(found.keys() - expected.keys()):
-        return f"there is a database {foreign[0]}, which the snapshot does not have"
+    if unexpected := sorted(actual.keys() - expected.keys()):
+        return f"there is a database {unexpected[0]}, which the snapshot does not have"
     for name, records in expected.items():
-        if found[name] != records:
-            return f"database {name} has {found[name]:,} records, and {records:,} in the snapshot"
+        if actual[name] != records:
+            return f"database {name} has {actual[name]:,} records, and {records:,} in the snapshot"
     return ""
 
 
-def compare_check(content_id: str, expected: Mapping[str, int], found: CheckResult) -> str:
+def find_check_mismatch(content_id: str, expected_counts: Mapping[str, int], check_result: DrillCheckResult) -> str:
     """Return the first difference between the restored data and the snapshot, as text; empty if there is none.
 
     Links to missing records are no failure: OrientDB permits them, so the original cluster had them. Equal content ids
     prove that every record is unchanged. A link that the restore had broken would change its record.
     """
-    if found.findings:
-        more = f", and {found.findings - 1} more" if found.findings > 1 else ""
-        return f"{found.finding}{more}"
-    if found.content_id != content_id:
-        return f"the content id is {found.content_id}, and {content_id} in the snapshot"
-    return compare_counts(expected, found.records)
+    if check_result.finding_count:
+        more = f", and {check_result.finding_count - 1} more" if check_result.finding_count > 1 else ""
+        return f"{check_result.first_finding}{more}"
+    if check_result.content_id != content_id:
+        return f"the content id is {check_result.content_id}, and {content_id} in the snapshot"
+    return find_count_mismatch(expected_counts, check_result.records)
 
 
-def record_beside_snapshot(drill: Drill, error: QuiesceError | None, now_ms: int) -> DrillRecord:
+def build_drill_record(drill: Drill, error: QuiesceError | None, now_ms: int) -> DrillRecord:
     """Return the record that is stored beside the snapshot."""
     return DrillRecord(
         drill_id=drill.id,
@@ -404,12 +410,12 @@ def record_beside_snapshot(drill: Drill, error: QuiesceError | None, now_ms: int
     )
 
 
-def drill_message(drill: Drill) -> DrillReport:
+def drill_to_message(drill: Drill) -> DrillReport:
     """Return the protocol message for a drill."""
     failure = drill.failure
     return DrillReport(
         id=drill.id,
-        outcome=_OUTCOMES[drill.outcome],
+        outcome=_PROTO_OUTCOMES[drill.outcome],
         step=drill.step.value,
         repository=drill.repository,
         snapshot_id=drill.snapshot_id,

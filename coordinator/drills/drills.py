@@ -8,31 +8,31 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from coordinator.backup.model import Moment
-from coordinator.documents import StoredDocument, json_class
-from coordinator.drills.drill import Drill, Outcome, RunningDrill, TimeLimits
-from coordinator.drills.temporary_cluster import Scratch, TemporaryCluster
-from coordinator.repositories import Repositories
-from coordinator.runs import Recorder, RunHistory
+from coordinator.backup.model import ClockReading
+from coordinator.drills.drill import Drill, DrillOutcome, DrillTimeouts, RunningDrill
+from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.repositories.access import Repositories
+from coordinator.state.documents import StoredDocument, define_json_class
+from coordinator.state.runs import RunHistory, RunRecorder
 from quiesce.client import AsyncClient
 from quiesce.errors import DirectoryInUse, DrillRunning, QuiesceError, StaleVersion, Unavailable, UnknownRecord
-from quiesce.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("drill")
 
-KEPT = 200
-AGAIN_S = 1.0
-READY_S = 5.0
-# A running drill updates its document every `SEEN_EVERY_S` seconds. If the last update is older than `GONE_AFTER_MS`,
-# its coordinator is gone.
-SEEN_EVERY_S = 20.0
-GONE_AFTER_MS = 120_000
+MAX_HISTORY = 200
+RETRY_DELAY_S = 1.0
+READY_TIMEOUT_S = 5.0
+# A running drill updates its document every `HEARTBEAT_INTERVAL_S` seconds. If the last update is older than
+# `HEARTBEAT_TIMEOUT_MS`, its coordinator is gone.
+HEARTBEAT_INTERVAL_S = 20.0
+HEARTBEAT_TIMEOUT_MS = 120_000
 # A caller that sees the end of a drill should also find it in the list. Wait for the record, but not longer than this.
-FLUSH_S = 5.0
-_LEFT = "the coordinator that made it went away; it says nothing about the snapshot"
+FLUSH_TIMEOUT_S = 5.0
+_ORPHANED_DETAIL = "the coordinator that made it went away; it says nothing about the snapshot"
 
 
-DRILLS = json_class("Drill", Drill, key_of=lambda drill: drill.id)
+DRILLS = define_json_class("Drill", Drill, get_key=lambda drill: drill.id)
 
 
 class RestoreDrills:
@@ -43,11 +43,11 @@ class RestoreDrills:
         repositories: the repositories.
         scratch: the directory for temporary nodes.
         make_cluster: creates a temporary cluster.
-        limits: the time limits of the steps.
+        timeouts: the time limits of the steps.
         clock: returns the time.
         new_id: creates an id.
         owner: the name of this coordinator. It stays the same after a restart.
-        check_leads: raises NotLeading if another coordinator runs jobs and drills.
+        check_is_leader: raises NotLeading if another coordinator runs jobs and drills.
     """
 
     def __init__(
@@ -55,25 +55,25 @@ class RestoreDrills:
         *,
         client: AsyncClient,
         repositories: Repositories,
-        scratch: Scratch,
+        scratch: ScratchDirectory,
         make_cluster: Callable[[], TemporaryCluster],
-        limits: TimeLimits,
-        clock: Callable[[], Moment],
+        timeouts: DrillTimeouts,
+        clock: Callable[[], ClockReading],
         new_id: Callable[[], str],
         owner: str,
-        check_leads: Callable[[], None],
+        check_is_leader: Callable[[], None],
     ) -> None:
-        self._history = RunHistory(client, DRILLS, kept=KEPT)
+        self._history = RunHistory(client, DRILLS, max_ended=MAX_HISTORY)
         self._repositories = repositories
         self._scratch = scratch
         self._make_cluster = make_cluster
-        self._limits = limits
+        self._timeouts = timeouts
         self._clock = clock
         self._new_id = new_id
         self._owner = owner
-        self._check_leads = check_leads
+        self._check_is_leader = check_is_leader
         # The id of a drill that is being prepared. It keeps two simultaneous requests from starting two drills.
-        self._starting = ""
+        self._starting_id = ""
         self._running: RunningDrill | None = None
         # Drills whose end is not recorded in the cluster yet.
         self._unrecorded: dict[str, RunningDrill] = {}
@@ -84,27 +84,27 @@ class RestoreDrills:
 
     async def make_ready(self) -> None:
         """Remove files of earlier drills, and mark drills that an earlier coordinator has left as interrupted."""
-        alone = True
+        owns_scratch = True
         try:
-            for name in await asyncio.to_thread(self._scratch.clean):
+            for name in await asyncio.to_thread(self._scratch.remove_leftovers):
                 log.warning("files of an earlier restore drill were removed", directory=str(self._scratch.path / name))
         except QuiesceError as error:
             # Requests for a drill will report this error. If another process uses the directory, drills of this owner
             # may still run.
-            alone = not isinstance(error, DirectoryInUse)
+            owns_scratch = not isinstance(error, DirectoryInUse)
             log.warning("the directory for restore drills cannot be used", error=error.message())
         while True:
             try:
-                await self._history.ensure()
-                entries = await self._history.latest()
-                await self._end_left(entries, own=alone)
+                await self._history.ensure_class()
+                entries = await self._history.list_newest_first()
+                await self._end_orphaned_drills(entries, include_own=owns_scratch)
                 await self._history.prune(entries)
                 break
             except QuiesceError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
         self.ready.set()
-        for call in self.on_ended:
-            call()
+        for callback in self.on_ended:
+            callback()
 
     async def start(self, repository: str, snapshot_id: str, *, drill_id: str = "", policy: str = "") -> RunningDrill:
         """Start a drill. The drills of policies have an id already, `drill_id`.
@@ -116,33 +116,33 @@ class RestoreDrills:
             Unavailable: the coordinator is not ready, is stopping, or cannot reach the cluster.
             NotLeading: another coordinator runs drills.
         """
-        self._check_leads()
+        self._check_is_leader()
         with contextlib.suppress(TimeoutError):
             # The coordinator and the cluster may have been started together.
-            async with asyncio.timeout(0 if self._stopping else READY_S):
+            async with asyncio.timeout(0 if self._stopping else READY_TIMEOUT_S):
                 await self.ready.wait()
         if self._stopping or not self.ready.is_set():
             detail = "the coordinator is being stopped" if self._stopping else "the coordinator is not ready yet"
-            raise Unavailable(addresses="the cluster", seconds=f"{READY_S:g}", detail=detail)
+            raise Unavailable(addresses="the cluster", seconds=f"{READY_TIMEOUT_S:g}", detail=detail)
         if self._running is not None:
             raise DrillRunning(drill_id=self._running.drill.id, snapshot_id=self._running.drill.snapshot_id)
-        if self._starting:
-            raise DrillRunning(drill_id=self._starting, snapshot_id="(not selected yet)")
+        if self._starting_id:
+            raise DrillRunning(drill_id=self._starting_id, snapshot_id="(not selected yet)")
         drill_id = drill_id or self._new_id()
-        self._starting = drill_id
+        self._starting_id = drill_id
         try:
             if snapshot_id == LATEST:
                 # If `latest` cannot be resolved the request fails. That must not count as a failed drill.
-                snapshot_id = (await self._repositories.manifest(repository, LATEST)).snapshot_id
-            self._running = await self._prepare(drill_id, repository, snapshot_id, policy)
+                snapshot_id = (await self._repositories.find_manifest(repository, LATEST)).snapshot_id
+            self._running = await self._create_drill(drill_id, repository, snapshot_id, policy)
         finally:
-            self._starting = ""
-        self._running.task = asyncio.create_task(self._run(self._running))
+            self._starting_id = ""
+        self._running.task = asyncio.create_task(self._run_and_record_drill(self._running))
         return self._running
 
-    async def _prepare(self, drill_id: str, repository: str, snapshot_id: str, policy: str) -> RunningDrill:
-        entries = await self._history.latest()
-        await self._end_left(entries, own=False)
+    async def _create_drill(self, drill_id: str, repository: str, snapshot_id: str, policy: str) -> RunningDrill:
+        entries = await self._history.list_newest_first()
+        await self._end_orphaned_drills(entries, include_own=False)
         for entry in entries:
             if entry.value.running and entry.value.id not in self._unrecorded:
                 raise DrillRunning(drill_id=entry.value.id, snapshot_id=entry.value.snapshot_id)
@@ -159,73 +159,78 @@ class RestoreDrills:
         )
         # If another coordinator has changed the document, it has ended this drill because the updates stopped for too
         # long.
-        recorder = Recorder(self._history, await self._history.create(drill), overtaken=lambda _, error: error)
+        recorder = RunRecorder(
+            self._history, await self._history.create(drill), build_conflict_error=lambda _, error: error
+        )
         return RunningDrill(
             drill,
-            self._limits,
+            self._timeouts,
             repositories=self._repositories,
             cluster=self._make_cluster(),
             clock=self._clock,
             recorder=recorder,
         )
 
-    async def _run(self, running: RunningDrill) -> None:
+    async def _run_and_record_drill(self, running: RunningDrill) -> None:
         self._unrecorded[running.drill.id] = running
         running.recorder.start()
         running.recorder.lost.add_done_callback(
             lambda lost: None if lost.cancelled() else running.interrupt(lost.result())
         )
-        beating = asyncio.create_task(_beat(running))
+        heartbeat_task = asyncio.create_task(_send_heartbeats(running))
         try:
             await running.run()
-            running.put()
+            running.save_state()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FLUSH_S):
-                    await running.recorder.flushed()
+                async with asyncio.timeout(FLUSH_TIMEOUT_S):
+                    await running.recorder.wait_final_state_written()
         finally:
-            beating.cancel()
+            heartbeat_task.cancel()
             self._running = None
-            running.publish()
+            running.publish_progress()
             running.feed.close()
-            for call in self.on_ended:
-                call()
+            for callback in self.on_ended:
+                callback()
         # The cluster may be unreachable for a long time. The recorder writes the end as soon as the cluster answers.
-        await running.recorder.flushed()
+        await running.recorder.wait_final_state_written()
         self._unrecorded.pop(running.drill.id, None)
 
-    def running(self, drill_id: str) -> RunningDrill | None:
+    def get_running_drill(self, drill_id: str) -> RunningDrill | None:
         """Return a drill that was started here and whose end is not recorded yet."""
         return self._unrecorded.get(drill_id)
 
-    def interrupt(self, drill_id: str, why: str) -> None:
+    def interrupt(self, drill_id: str, reason: str) -> None:
         """Interrupt a drill if it runs on this coordinator."""
-        if running := self.running(drill_id):
-            running.interrupt(running.drill.failed(why))
+        if running := self.get_running_drill(drill_id):
+            running.interrupt(running.drill.build_step_error(reason))
 
     async def find(self, drill_id: str) -> Drill | None:
         """Return the current state of a drill, or None if the id is unknown."""
-        running = self.running(drill_id)
-        return running.drill if running is not None else await self._history.one(drill_id)
+        running = self.get_running_drill(drill_id)
+        return running.drill if running is not None else await self._history.find_run(drill_id)
 
     async def list(self, limit: int) -> list[Drill]:
         """Return the latest drills, newest first. Drills whose coordinator is gone are ended first."""
-        entries = await self._history.latest()
-        await self._end_left(entries, own=False)
-        here = {drill_id: running.drill for drill_id, running in self._unrecorded.items()}
-        recorded = [here.pop(entry.value.id, entry.value) for entry in entries]
-        return [*here.values(), *recorded][: min(limit or KEPT, KEPT)]
+        entries = await self._history.list_newest_first()
+        await self._end_orphaned_drills(entries, include_own=False)
+        local_drills = {drill_id: running.drill for drill_id, running in self._unrecorded.items()}
+        recorded = [local_drills.pop(entry.value.id, entry.value) for entry in entries]
+        return [*local_drills.values(), *recorded][: min(limit or MAX_HISTORY, MAX_HISTORY)]
 
-    async def _end_left(self, entries: Sequence[StoredDocument[Drill]], *, own: bool) -> None:
-        """End drills whose coordinator is gone. `own`: also drills that this coordinator left before its restart."""
+    async def _end_orphaned_drills(self, entries: Sequence[StoredDocument[Drill]], *, include_own: bool) -> None:
+        """End drills whose coordinator is gone. `include_own`: also drills that this coordinator left before its restart."""
         now_ms = self._clock().unix_ms
         for entry in entries:
             drill = entry.value
-            gone = own if drill.owner == self._owner else drill.seen_ms < now_ms - GONE_AFTER_MS
-            if not drill.running or not gone or drill.id in self._unrecorded:
+            orphaned = include_own if drill.owner == self._owner else drill.seen_ms < now_ms - HEARTBEAT_TIMEOUT_MS
+            if not drill.running or not orphaned or drill.id in self._unrecorded:
                 continue
             log.warning("a restore drill was interrupted because its coordinator ended", id=drill.id, step=drill.step)
             with contextlib.suppress(StaleVersion, UnknownRecord):
-                await self._history.advance(entry, drill.ended(Outcome.INTERRUPTED, drill.failed(_LEFT), now_ms))
+                await self._history.compare_and_set(
+                    entry,
+                    drill.with_outcome(DrillOutcome.INTERRUPTED, drill.build_step_error(_ORPHANED_DETAIL), now_ms),
+                )
 
     async def stop(self, timeout_s: float) -> None:
         """Interrupt the running drill and remove its cluster, within `timeout_s` seconds."""
@@ -233,7 +238,7 @@ class RestoreDrills:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for running in list(self._unrecorded.values()):
-                    running.interrupt(running.drill.failed("the coordinator was stopped"))
+                    running.interrupt(running.drill.build_step_error("the coordinator was stopped"))
                     if running.task is not None:
                         await asyncio.wait([running.task])
         for running in list(self._unrecorded.values()):
@@ -243,8 +248,8 @@ class RestoreDrills:
                 await asyncio.wait([running.task], timeout=timeout_s)
 
 
-async def _beat(running: RunningDrill) -> None:
+async def _send_heartbeats(running: RunningDrill) -> None:
     while True:
-        await asyncio.sleep(SEEN_EVERY_S)
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)
         if running.drill.running:
-            running.put()
+            running.save_state()

@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-from coordinator.child import Child, free_port
-from coordinator.restore import check_awaiting, restore
+from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
@@ -27,20 +26,21 @@ from quiesce.errors import (
     FileUnusable,
     NoSpaceForDrill,
     Unavailable,
-    disk_failed,
+    build_disk_error,
 )
-from quiesce.snapshot import Manifest
-from quiesce.snapshot.history import new_cluster_id
-from quiesce.system import SYSTEM
-from quiesce.text import size_text
+from quiesce.text import format_size
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
+from quiesce_core.daemon.child_process import ChildCommand, find_free_port
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.history import generate_cluster_id
 
-_LOCK = "drills.lock"
+_LOCK_FILE = "drills.lock"
 # Remove only directories with this prefix: the user may have named a directory with other files in it.
 _PREFIX = "drill-"
 
 
-class Scratch:
+class ScratchDirectory:
     """The directory for temporary nodes.
 
     All methods block, and may raise FileUnusable, DirectoryInUse or DiskFailed.
@@ -50,7 +50,7 @@ class Scratch:
         self.path = path
         self._lock: IO[str] | None = None
 
-    def clean(self) -> list[str]:
+    def remove_leftovers(self) -> list[str]:
         """Remove what a crashed coordinator has left, and return the names. Does not create the directory.
 
         Raises:
@@ -58,26 +58,26 @@ class Scratch:
         """
         if not self.path.exists():
             return []
-        self._hold()
-        return self._remove_left()
+        self._lock_directory()
+        return self._remove_drill_directories()
 
-    def new(self) -> Path:
+    def create_drill_directory(self) -> Path:
         """Create a directory for one drill, after removing those of earlier drills."""
-        self._hold()
-        self._remove_left()
+        self._lock_directory()
+        self._remove_drill_directories()
         try:
             return Path(tempfile.mkdtemp(prefix=_PREFIX, dir=self.path))
         except OSError as error:
-            raise disk_failed("mkdir", self.path, error) from error
+            raise build_disk_error("mkdir", self.path, error) from error
 
-    def free(self) -> int:
+    def measure_free_bytes(self) -> int:
         """Return the free space in bytes."""
-        self._hold()
+        self._lock_directory()
         try:
-            found = os.statvfs(self.path)
+            stats = os.statvfs(self.path)
         except OSError as error:
-            raise disk_failed("statvfs", self.path, error) from error
-        return found.f_bavail * found.f_frsize
+            raise build_disk_error("statvfs", self.path, error) from error
+        return stats.f_bavail * stats.f_frsize
 
     def remove(self, directory: Path) -> None:
         """Remove the directory of a drill, if it exists."""
@@ -86,15 +86,15 @@ class Scratch:
         except FileNotFoundError:
             return
         except OSError as error:
-            raise disk_failed("rmtree", directory, error) from error
+            raise build_disk_error("rmtree", directory, error) from error
 
-    def _remove_left(self) -> list[str]:
-        left = sorted(path for path in self.path.glob(f"{_PREFIX}*") if path.is_dir() and not path.is_symlink())
-        for path in left:
+    def _remove_drill_directories(self) -> list[str]:
+        leftovers = sorted(path for path in self.path.glob(f"{_PREFIX}*") if path.is_dir() and not path.is_symlink())
+        for path in leftovers:
             self.remove(path)
-        return [path.name for path in left]
+        return [path.name for path in leftovers]
 
-    def _hold(self) -> None:
+    def _lock_directory(self) -> None:
         if self._lock is not None:
             return
         try:
@@ -104,7 +104,7 @@ class Scratch:
             status = self.path.lstat()
             if status.st_uid != os.geteuid() or self.path.is_symlink():
                 raise FileUnusable(file=self.path, detail="it belongs to another user")
-            lock = (self.path / _LOCK).open("a")
+            lock = (self.path / _LOCK_FILE).open("a")
         except OSError as error:
             raise FileUnusable(file=self.path, detail=error.strerror or error) from error
         try:
@@ -112,7 +112,7 @@ class Scratch:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             lock.close()
-            raise DirectoryInUse(path=self.path, lock=self.path / _LOCK) from None
+            raise DirectoryInUse(path=self.path, lock=self.path / _LOCK_FILE) from None
         except BaseException:
             lock.close()
             raise
@@ -124,12 +124,12 @@ Result = TypeVar("Result")
 RESERVE_BYTES = 64 << 20
 _EMPTY_NODE_BYTES = 64 << 20
 # A store needs about twice the size of the records, because of its indexes.
-_STORE_TIMES = 2
+_STORE_SIZE_FACTOR = 2
 _NODE_ID = 1
 _POLL_S = 0.1
-_PORTS_TRIED = 3
-_LAST_MOMENT_S = 1.0
-_EXAMINED = (ExitCode.SUCCESS, ExitCode.DAMAGED)
+_MAX_PORT_ATTEMPTS = 3
+_EXIT_GRACE_S = 1.0
+_CHECK_COMPLETED_CODES = (ExitCode.SUCCESS, ExitCode.DAMAGED)
 
 
 class ProcessFailed(Exception):
@@ -137,7 +137,7 @@ class ProcessFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class CheckResult:
+class DrillCheckResult:
     """The result of the check of the node's data directory. `records` are by database."""
 
     content_id: str
@@ -145,8 +145,8 @@ class CheckResult:
     links: int
     dangling_links: int
     # The first finding, and the number of all findings.
-    finding: str = ""
-    findings: int = 0
+    first_finding: str = ""
+    finding_count: int = 0
 
 
 class TemporaryCluster:
@@ -155,13 +155,13 @@ class TemporaryCluster:
     All methods may raise QuiesceError or ProcessFailed.
     """
 
-    def __init__(self, scratch: Scratch, *, idle_s: float) -> None:
+    def __init__(self, scratch: ScratchDirectory, *, idle_s: float) -> None:
         self._scratch = scratch
         self._idle_s = idle_s
         self._directory: Path | None = None
         self._address = ""
-        self._children: list[Child] = []
-        self._unfinished: set[asyncio.Task[Any]] = set()
+        self._children: list[ChildCommand] = []
+        self._shielded_tasks: set[asyncio.Task[Any]] = set()
 
     async def start(self, manifest: Manifest) -> None:
         """Start a node that waits for a snapshot, on another port if the first is taken.
@@ -169,27 +169,27 @@ class TemporaryCluster:
         Raises:
             NoSpaceForDrill: there is not enough free space for the snapshot.
         """
-        needed = manifest.totals.bytes_raw * _STORE_TIMES + _EMPTY_NODE_BYTES + RESERVE_BYTES
-        free = await asyncio.to_thread(self._scratch.free)
-        if free < needed:
+        needed_bytes = manifest.totals.bytes_raw * _STORE_SIZE_FACTOR + _EMPTY_NODE_BYTES + RESERVE_BYTES
+        free_bytes = await asyncio.to_thread(self._scratch.measure_free_bytes)
+        if free_bytes < needed_bytes:
             raise NoSpaceForDrill(
                 snapshot_id=manifest.snapshot_id,
                 path=self._scratch.path,
-                needed=size_text(needed),
-                free=size_text(free),
+                needed=format_size(needed_bytes),
+                free=format_size(free_bytes),
             )
-        await self._to_its_end(asyncio.to_thread(self._new_directory))
-        for left in reversed(range(_PORTS_TRIED)):
-            self._address = f"127.0.0.1:{free_port()}"
-            node = await self._start(
+        await self._run_shielded(asyncio.to_thread(self._create_directory))
+        for attempts_left in reversed(range(_MAX_PORT_ATTEMPTS)):
+            self._address = f"127.0.0.1:{find_free_port()}"
+            node = await self._start_child_process(
                 *("node", "--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
-                *("--data", str(self._data), "--disk-reserve", str(RESERVE_BYTES), "--log-format", "json"),
+                *("--data", str(self._data_directory), "--disk-reserve", str(RESERVE_BYTES), "--log-format", "json"),
             )
-            code = await self._until_awaiting(node)
-            if code is None:
+            exit_code = await self._wait_until_awaiting_restore(node)
+            if exit_code is None:
                 return
-            if code != ExitCode.UNAVAILABLE or not left:
-                raise _ended(node, code)
+            if exit_code != ExitCode.UNAVAILABLE or not attempts_left:
+                raise _build_exit_error(node, exit_code)
             self._children.remove(node)
 
     async def restore(
@@ -197,35 +197,35 @@ class TemporaryCluster:
         repository: str,
         protection: RepositoryProtection,
         snapshot_id: str,
-        advance: Callable[[RestoreProgress], None],
+        on_progress: Callable[[RestoreProgress], None],
     ) -> RestoreProgress:
         """Load the snapshot, and return the last progress of the node.
 
         Raises:
             DamagedObject: an object of the snapshot is damaged.
         """
-        wanted = RestoreNodeRequest(
+        request = RestoreNodeRequest(
             repository=repository,
             protection=protection,
             snapshot_id=snapshot_id,
-            cluster_id=new_cluster_id(),
+            cluster_id=generate_cluster_id(),
             members=[Member(node_id=_NODE_ID, address=self._address)],
         )
 
-        async def load() -> RestoreProgress:
-            last = RestoreProgress()
+        async def load_snapshot() -> RestoreProgress:
+            progress = RestoreProgress()
             async with (
                 AsyncClient([self._address]) as client,
-                contextlib.aclosing(restore(client.admin, wanted, idle_s=self._idle_s)) as progresses,  # type: ignore[type-var]
+                contextlib.aclosing(restore_cluster(client.admin, request, idle_s=self._idle_s)) as progresses,  # type: ignore[type-var]
             ):
-                async for last in progresses:
-                    advance(last)
-            return last
+                async for progress in progresses:
+                    on_progress(progress)
+            return progress
 
         async def load_once_connected() -> RestoreProgress:
             while True:
                 try:
-                    return await load()
+                    return await load_snapshot()
                 except Unavailable as error:
                     # gRPC may return the error of an attempt from before the node listened. The step has its own
                     # deadline.
@@ -233,12 +233,12 @@ class TemporaryCluster:
                         raise
                 await asyncio.sleep(_POLL_S)
 
-        return await self._while_alive(load_once_connected())
+        return await self._run_while_node_alive(load_once_connected())
 
     async def count(self) -> dict[str, int]:
         """Wait until the node serves, and return the number of records of each database except `system`."""
 
-        async def ask() -> dict[str, int]:
+        async def fetch_record_counts() -> dict[str, int]:
             # The node first restarts with the loaded data and elects itself. The step has its own deadline.
             async with AsyncClient([self._address], timeout_s=self._idle_s) as client:
                 databases = await client.list_databases(all=True)
@@ -248,7 +248,7 @@ class TemporaryCluster:
                 if database.name != SYSTEM
             }
 
-        return await self._while_alive(ask())
+        return await self._run_while_node_alive(fetch_record_counts())
 
     async def stop(self) -> None:
         """Stop the node with SIGTERM."""
@@ -256,108 +256,112 @@ class TemporaryCluster:
         node.terminate()
         code = await node.wait()
         if code != 0:
-            raise _ended(node, code)
+            raise _build_exit_error(node, code)
 
-    async def check(self, advance: Callable[[int, int], None]) -> CheckResult:
-        """Run `quiesce check` on the data directory. `advance` gets the units that are done, and their total."""
-        child = await self._start("check", str(self._data), "--extent", "--output", "json", read=True)
-        facts: dict[str, Any] = {}
-        async for line in child.lines():
+    async def check(self, on_progress: Callable[[int, int], None]) -> DrillCheckResult:
+        """Run `quiesce check` on the data directory. `on_progress` gets the units that are done, and their total."""
+        child = await self._start_child_process(
+            "check", str(self._data_directory), "--extent", "--output", "json", read_output=True
+        )
+        result_json: dict[str, Any] = {}
+        async for line in child.read_lines():
             with contextlib.suppress(ValueError):
-                said = json.loads(line)
-                if said.get("type") == "progress":
-                    advance(said["done"], said["total"] or 0)
-                elif said.get("type") == "result":
-                    facts = said
-        code = await child.wait()
-        if code not in _EXAMINED or not facts:
-            raise _ended(child, code)
-        return _check_result(facts)
+                message = json.loads(line)
+                if message.get("type") == "progress":
+                    on_progress(message["done"], message["total"] or 0)
+                elif message.get("type") == "result":
+                    result_json = message
+        exit_code = await child.wait()
+        if exit_code not in _CHECK_COMPLETED_CODES or not result_json:
+            raise _build_exit_error(child, exit_code)
+        return _parse_check_result(result_json)
 
     async def clean(self) -> None:
         """Kill all processes and remove the directory. May be called at any time, and more than once."""
-        await asyncio.gather(*self._unfinished, return_exceptions=True)
+        await asyncio.gather(*self._shielded_tasks, return_exceptions=True)
         for child in self._children:
             with contextlib.suppress(TimeoutError):
                 await child.kill()
         if self._directory is not None:
             await asyncio.to_thread(self._scratch.remove, self._directory)
 
-    def _new_directory(self) -> None:
-        self._directory = self._scratch.new()
+    def _create_directory(self) -> None:
+        self._directory = self._scratch.create_drill_directory()
 
     @property
-    def _data(self) -> Path:
+    def _data_directory(self) -> Path:
         assert self._directory is not None, "not started"  # noqa: S101
         return self._directory / "node"
 
-    async def _start(self, *arguments: str, read: bool = False) -> Child:
+    async def _start_child_process(self, *arguments: str, read_output: bool = False) -> ChildCommand:
         assert self._directory is not None, "not started"  # noqa: S101
-        log = self._directory / f"{arguments[0]}.log"
+        log_path = self._directory / f"{arguments[0]}.log"
 
-        async def start() -> Child:
+        async def start_and_register() -> ChildCommand:
             assert self._directory is not None, "not started"  # noqa: S101
-            child = await Child.start(arguments, directory=self._directory, log=log, read=read)
+            child = await ChildCommand.start(
+                arguments, directory=self._directory, log_path=log_path, capture_stdout=read_output
+            )
             self._children.append(child)
             return child
 
         try:
-            return await self._to_its_end(start())
+            return await self._run_shielded(start_and_register())
         except OSError as error:
             raise ProcessFailed(f"{arguments[0]} cannot be started: {error}") from error
 
-    async def _to_its_end(self, work: Coroutine[Any, Any, Result]) -> Result:
+    async def _run_shielded(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Wait for `work` without passing on a cancellation. Otherwise `clean` could miss a directory or a process."""
         task = asyncio.ensure_future(work)
-        self._unfinished.add(task)
-        task.add_done_callback(self._unfinished.discard)
+        self._shielded_tasks.add(task)
+        task.add_done_callback(self._shielded_tasks.discard)
         return await asyncio.shield(task)
 
-    async def _until_awaiting(self, node: Child) -> int | None:
+    async def _wait_until_awaiting_restore(self, node: ChildCommand) -> int | None:
         """Wait until the node waits for a snapshot. Return its exit code if it ends instead."""
-        ended = asyncio.ensure_future(node.wait())
+        exit_task = asyncio.ensure_future(node.wait())
         try:
             async with AsyncClient([self._address]) as client:
-                while not ended.done():
+                while not exit_task.done():
                     with contextlib.suppress(Unavailable, DeadlineExceeded):
-                        await check_awaiting(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
+                        await check_awaiting_restore(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
                         return None
-                    await asyncio.wait([ended], timeout=_POLL_S)
-            return ended.result()
+                    await asyncio.wait([exit_task], timeout=_POLL_S)
+            return exit_task.result()
         finally:
-            ended.cancel()
+            exit_task.cancel()
 
-    async def _while_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
+    async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of `work`, or raise ProcessFailed if the node ends first."""
         node = self._children[-1]
-        ended, working = asyncio.ensure_future(node.wait()), asyncio.ensure_future(work)
+        exit_task, work_task = asyncio.ensure_future(node.wait()), asyncio.ensure_future(work)
         try:
-            await asyncio.wait([ended, working], return_when=asyncio.FIRST_COMPLETED)
-            if working.done() and isinstance(working.exception(), Unavailable):
+            await asyncio.wait([exit_task, work_task], return_when=asyncio.FIRST_COMPLETED)
+            if work_task.done() and isinstance(work_task.exception(), Unavailable):
                 # The connection closes shortly before the exit of the process is reported.
-                await asyncio.wait([ended], timeout=_LAST_MOMENT_S)
-            if ended.done() and (not working.done() or working.exception() is not None):
-                raise _ended(node, ended.result())
-            return working.result()
+                await asyncio.wait([exit_task], timeout=_EXIT_GRACE_S)
+            if exit_task.done() and (not work_task.done() or work_task.exception() is not None):
+                raise _build_exit_error(node, exit_task.result())
+            return work_task.result()
         finally:
-            for task in (ended, working):
+            for task in (exit_task, work_task):
                 task.cancel()
-            await asyncio.gather(ended, working, return_exceptions=True)
+            await asyncio.gather(exit_task, work_task, return_exceptions=True)
 
 
-def _ended(child: Child, code: int) -> ProcessFailed:
-    how = f"was ended by signal {-code}" if code < 0 else f"ended with code {code}"
-    return ProcessFailed(f"its process {how}; its last words: {child.last_words()}")
+def _build_exit_error(child: ChildCommand, exit_code: int) -> ProcessFailed:
+    exit_description = f"was ended by signal {-exit_code}" if exit_code < 0 else f"ended with code {exit_code}"
+    return ProcessFailed(f"its process {exit_description}; its last words: {child.read_last_log_line()}")
 
 
-def _check_result(facts: dict[str, Any]) -> CheckResult:
-    extent = facts["extent"] or {"content_id": "", "databases": []}
-    first = next(iter(facts["findings"]), None)
-    return CheckResult(
+def _parse_check_result(result_json: dict[str, Any]) -> DrillCheckResult:
+    extent = result_json["extent"] or {"content_id": "", "databases": []}
+    first_finding = next(iter(result_json["findings"]), None)
+    return DrillCheckResult(
         content_id=extent["content_id"],
-        records={one["name"]: one["records"] for one in extent["databases"]},
-        links=sum(one["links"] for one in extent["databases"]),
-        dangling_links=sum(one["dangling_links"] for one in extent["databases"]),
-        finding=f"{first['where']}: {first['detail']}" if first else "",
-        findings=facts["findings_count"],
+        records={database["name"]: database["records"] for database in extent["databases"]},
+        links=sum(database["links"] for database in extent["databases"]),
+        dangling_links=sum(database["dangling_links"] for database in extent["databases"]),
+        first_finding=f"{first_finding['where']}: {first_finding['detail']}" if first_finding else "",
+        finding_count=result_json["findings_count"],
     )

@@ -11,23 +11,23 @@ from enum import StrEnum
 from functools import partial
 from zoneinfo import ZoneInfo
 
-from coordinator.backup.model import check_budget
-from coordinator.backup.replicas import Drain
+from coordinator.backup.model import check_latency_budget
+from coordinator.backup.replicas import DrainMode
 from coordinator.schedule.timetable import (
-    Alarm,
-    CancelRunning,
-    Decision,
-    Missed,
-    Overlap,
-    Retry,
+    CancelRun,
+    MissedRunMode,
+    OverlapMode,
+    RaiseAlarm,
+    RunRetry,
     Schedule,
-    Skip,
+    ScheduleDecision,
+    SkipRuns,
     StartRun,
     Timetable,
 )
-from coordinator.schedule.timing import Cron, Every, check_zone
+from coordinator.schedule.timing import Cron, FixedInterval, check_zone
 from quiesce.errors import InvalidRequest
-from quiesce.text import DAY_MS, exact_duration_text, time_text
+from quiesce.text import DAY_MS, format_exact_duration, format_time
 
 EVENT_LIMIT = 50
 _PERIOD_MS = {
@@ -39,7 +39,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 _MAX_RETRIES = 20
 _MAX_REPOSITORIES = 8
 # For a policy whose drills only run on request. No drill is ever due, and the first failure raises an alarm.
-_ON_REQUEST = Schedule(name="", timing=Every(DAY_MS), retry=Retry(attempts=0))
+_ON_REQUEST = Schedule(name="", timing=FixedInterval(DAY_MS), retry=RunRetry(attempts=0))
 
 
 class RunKind(StrEnum):
@@ -50,7 +50,7 @@ class RunKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class RetentionSettings:
     """How many snapshots to keep. A rule with value 0 is not used.
 
     `hourly`, `daily` and so on count periods with a snapshot, from the newest back, and keep the last snapshot of each.
@@ -78,26 +78,26 @@ class Rules:
     @property
     def keeps_all(self) -> bool:
         """Whether no rule is set, so that all snapshots are kept."""
-        return not any((self.last, self.within_ms, *(count for _, count, _ in self.periods())))
+        return not any((self.last, self.within_ms, *(count for _, count, _ in self.list_period_rules())))
 
-    def periods(self) -> tuple[tuple[str, int, Callable[[datetime], tuple[int, ...]]], ...]:
+    def list_period_rules(self) -> tuple[tuple[str, int, Callable[[datetime], tuple[int, ...]]], ...]:
         """Return for each periodic rule its name, its count, and a function that returns the period of a local time."""
         return (
-            ("hourly", self.hourly, _hour),
-            ("daily", self.daily, lambda at: (at.year, at.month, at.day)),
-            ("weekly", self.weekly, lambda at: at.isocalendar()[:2]),
-            ("monthly", self.monthly, lambda at: (at.year, at.month)),
-            ("yearly", self.yearly, lambda at: (at.year,)),
+            ("hourly", self.hourly, _get_hour_period),
+            ("daily", self.daily, lambda local_time: (local_time.year, local_time.month, local_time.day)),
+            ("weekly", self.weekly, lambda local_time: local_time.isocalendar()[:2]),
+            ("monthly", self.monthly, lambda local_time: (local_time.year, local_time.month)),
+            ("yearly", self.yearly, lambda local_time: (local_time.year,)),
         )
 
-    def local(self, unix_ms: int) -> datetime:
+    def to_local_time(self, unix_ms: int) -> datetime:
         """Return the local time in `zone`."""
         return datetime.fromtimestamp(unix_ms / 1000, ZoneInfo(self.zone))
 
 
-def _hour(at: datetime) -> tuple[int, ...]:
+def _get_hour_period(local_time: datetime) -> tuple[int, ...]:
     # When the clock is set back, the repeated hour counts as two periods.
-    return (int(at.timestamp()) // 3600,)
+    return (int(local_time.timestamp()) // 3600,)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,8 +112,8 @@ class ScheduleSpec:
     zone: str = "UTC"
     every_ms: int = 0
     jitter_ms: int = 0
-    overlap: Overlap = Overlap.SKIP
-    missed: Missed = Missed.RUN_ONCE
+    overlap: OverlapMode = OverlapMode.SKIP
+    missed: MissedRunMode = MissedRunMode.RUN_ONCE
     retries: int = 3
     retry_pause_ms: int = 60_000
 
@@ -123,24 +123,24 @@ class ScheduleSpec:
         if self.retries > _MAX_RETRIES:
             raise InvalidRequest(detail=f"{self.retries} retries are more than {_MAX_RETRIES}")
         if not 1_000 <= self.retry_pause_ms <= DAY_MS:
-            pause = exact_duration_text(self.retry_pause_ms)
+            pause = format_exact_duration(self.retry_pause_ms)
             raise InvalidRequest(detail=f"a pause of {pause} is not between 1 s and a day")
         if self.jitter_ms > DAY_MS:
-            raise InvalidRequest(detail=f"a jitter of {exact_duration_text(self.jitter_ms)} is longer than a day")
+            raise InvalidRequest(detail=f"a jitter of {format_exact_duration(self.jitter_ms)} is longer than a day")
         # Retention rules and messages use the time zone, also with an interval.
         check_zone(self.zone)
         # Raises InvalidRequest if the expression or the interval is invalid.
-        self.schedule("")
+        self.build_schedule("")
 
-    def schedule(self, policy: str) -> Schedule:
+    def build_schedule(self, policy_name: str) -> Schedule:
         """Return the schedule for a policy with this name."""
         return Schedule(
-            name=policy,
-            timing=Cron(self.cron, self.zone) if self.cron else Every(self.every_ms),
+            name=policy_name,
+            timing=Cron(self.cron, self.zone) if self.cron else FixedInterval(self.every_ms),
             jitter_ms=self.jitter_ms,
             overlap=self.overlap,
             missed=self.missed,
-            retry=Retry(attempts=self.retries, first_ms=self.retry_pause_ms),
+            retry=RunRetry(attempts=self.retries, first_ms=self.retry_pause_ms),
         )
 
 
@@ -153,7 +153,7 @@ class DrillSpec(ScheduleSpec):
 
 
 @dataclass(frozen=True, slots=True)
-class Spec(ScheduleSpec):
+class BackupPolicySpec(ScheduleSpec):
     """The settings of a policy, with the schedule of its backups.
 
     Raises:
@@ -169,9 +169,9 @@ class Spec(ScheduleSpec):
     drill: DrillSpec | None = None
     # 0: the coordinator's default.
     latency_budget_ms: int = 0
-    drain: Drain = Drain.AUTO
+    drain: DrainMode = DrainMode.AUTO
     # Its zone is always UTC. `rules` sets the zone of the policy.
-    retention: Rules = field(default_factory=Rules)
+    retention: RetentionSettings = field(default_factory=RetentionSettings)
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
@@ -181,36 +181,36 @@ class Spec(ScheduleSpec):
             raise InvalidRequest(detail=f"a policy has {_MAX_REPOSITORIES} repositories at most")
         if len(set(self.repositories)) < len(self.repositories):
             raise InvalidRequest(detail="a repository is named twice. The copies need another one than the backups")
-        check_budget(self.latency_budget_ms)
+        check_latency_budget(self.latency_budget_ms)
         ScheduleSpec.__post_init__(self)
 
     @property
-    def places(self) -> tuple[str, ...]:
+    def repository_names(self) -> tuple[str, ...]:
         """The repositories as requests name them. Backups and drills use the first one."""
         # Older versions stored no repository for the default.
         return self.repositories or ("",)
 
-    def keeps_ms(self, now_ms: int) -> float:
+    def estimate_retention_ms(self, now_ms: int) -> float:
         """Return for how long the retention rules can keep a snapshot. Without rules, this is infinite."""
         if self.retention.keeps_all:
             return math.inf
-        schedule = self.schedule(self.name)
-        first_ms = at_ms = schedule.after(now_ms)
+        schedule = self.build_schedule(self.name)
+        first_ms = at_ms = schedule.find_next_ms(now_ms)
         for _ in range(_SAMPLED_RUNS):
-            at_ms = schedule.after(at_ms)
+            at_ms = schedule.find_next_ms(at_ms)
         interval_ms = (at_ms - first_ms) / _SAMPLED_RUNS
-        counted = [(self.retention.last, 0), (self.retention.minimum, 0)]
-        counted += [(count, _PERIOD_MS[name]) for name, count, _ in self.retention.periods()]
+        count_rules = [(self.retention.last, 0), (self.retention.minimum, 0)]
+        count_rules += [(count, _PERIOD_MS[name]) for name, count, _ in self.retention.list_period_rules()]
         # A rule counts only periods with a snapshot. So 24 hourly snapshots of a nightly policy last for 24 days.
-        return max(self.retention.within_ms, *(count * max(period_ms, interval_ms) for count, period_ms in counted))
+        return max(self.retention.within_ms, *(count * max(period_ms, interval_ms) for count, period_ms in count_rules))
 
     @property
-    def rules(self) -> Rules:
+    def rules(self) -> RetentionSettings:
         """The retention rules, with the policy's time zone."""
         return replace(self.retention, zone=self.zone)
 
 
-class Event(StrEnum):
+class NoticeEvent(StrEnum):
     """What the webhook reports about the runs of a policy."""
 
     NONE = ""
@@ -225,7 +225,7 @@ class Event(StrEnum):
 class Notice:
     """The last report to the webhook, and the state of the runs at that time."""
 
-    event: Event = Event.NONE
+    event: NoticeEvent = NoticeEvent.NONE
     # When the trouble was first reported.
     since_ms: int = 0
     last_success_ms: int = 0
@@ -245,7 +245,7 @@ class PolicyRuns:
     since_ms: int = 0
     notice: Notice = Notice()
 
-    def restarted(self, now_ms: int) -> PolicyRuns:
+    def restart_schedule(self, now_ms: int) -> PolicyRuns:
         """Return the state under a new schedule, or after a pause. Earlier times do not count as missed."""
         return replace(self, table=replace(self.table, decided_ms=max(self.table.decided_ms, now_ms)), since_ms=now_ms)
 
@@ -266,7 +266,7 @@ class CopyState:
     # The id of the repository that got the copies. Empty: unknown.
     repository_id: str = ""
 
-    def is_for_other(self, repository_id: str) -> bool:
+    def is_for_other_repository(self, repository_id: str) -> bool:
         """Return whether the copies went to another repository than this one, which has none of them."""
         return bool(self.repository_id and repository_id) and self.repository_id != repository_id
 
@@ -283,7 +283,7 @@ class PolicyEvent:
 class BackupPolicy:
     """A policy as it is stored: its settings, its backups and its drills."""
 
-    spec: Spec
+    spec: BackupPolicySpec
     backups: PolicyRuns
     # None: the policy has never had drills.
     drills: PolicyRuns | None = None
@@ -295,7 +295,7 @@ class BackupPolicy:
     retained_ms: int = 0
 
     @classmethod
-    def new(cls, spec: Spec, now_ms: int) -> BackupPolicy:
+    def from_spec(cls, spec: BackupPolicySpec, now_ms: int) -> BackupPolicy:
         """Return a new policy. Its first runs are the next ones that are due."""
         runs = PolicyRuns(Timetable(decided_ms=now_ms), since_ms=now_ms)
         return cls(spec, runs, drills=runs if spec.drill is not None else None)
@@ -308,101 +308,106 @@ class BackupPolicy:
     @property
     def alarm(self) -> bool:
         """Whether all attempts of a backup, a drill or a copy have failed, with no success since."""
-        runs = [(self.runs(kind), self.schedule(kind).retry.attempts) for kind in RunKind]
-        attempts = self.schedule(RunKind.BACKUP).retry.attempts
-        return any(one is not None and one.table.failures > most for one, most in runs) or any(
-            self.copy_state(repository).failures > attempts for repository in self.spec.places[1:]
-        )
+        runs = [(self.get_runs(kind), self.get_schedule(kind).retry.attempts) for kind in RunKind]
+        attempts = self.get_schedule(RunKind.BACKUP).retry.attempts
+        return any(
+            kind_runs is not None and kind_runs.table.failures > max_retries for kind_runs, max_retries in runs
+        ) or any(self.get_copy_state(repository).failures > attempts for repository in self.spec.repository_names[1:])
 
-    def copy_state(self, repository: str) -> CopyState:
+    def get_copy_state(self, repository: str) -> CopyState:
         """Return how far the snapshots are copied to a repository."""
-        return next((one for one in self.copies if one.repository == repository), CopyState(repository))
+        return next((state for state in self.copies if state.repository == repository), CopyState(repository))
 
     def with_copy_state(self, state: CopyState) -> BackupPolicy:
         """Return the policy with a new state of one repository."""
-        return replace(self, copies=(*(one for one in self.copies if one.repository != state.repository), state))
+        return replace(
+            self,
+            copies=(*(other_state for other_state in self.copies if other_state.repository != state.repository), state),
+        )
 
     @property
-    def retained_in(self) -> tuple[str, ...]:
+    def retention_repositories(self) -> tuple[str, ...]:
         """The repositories to which the retention rules apply. Not those that do not have all snapshots yet."""
-        first, *others = self.spec.places
-        return first, *(repository for repository in others if self.copy_state(repository).snapshot_id)
+        primary, *copy_targets = self.spec.repository_names
+        return primary, *(repository for repository in copy_targets if self.get_copy_state(repository).snapshot_id)
 
-    def behind(self, repository: str) -> bool:
+    def is_copy_behind(self, repository: str) -> bool:
         """Return whether the newest snapshot must still be copied to a repository."""
-        return bool(self.last_snapshot_id) and self.copy_state(repository).snapshot_id != self.last_snapshot_id
+        return bool(self.last_snapshot_id) and self.get_copy_state(repository).snapshot_id != self.last_snapshot_id
 
-    def runs(self, kind: RunKind) -> PolicyRuns | None:
+    def get_runs(self, kind: RunKind) -> PolicyRuns | None:
         """Return the backups or the drills."""
         return self.backups if kind is RunKind.BACKUP else self.drills
 
     def with_runs(self, kind: RunKind, **changes: object) -> BackupPolicy:
         """Return the policy after a change of `PolicyRuns`."""
-        runs = replace(self.runs(kind) or PolicyRuns(Timetable(decided_ms=0)), **changes)  # type: ignore[arg-type]
+        runs = replace(self.get_runs(kind) or PolicyRuns(Timetable(decided_ms=0)), **changes)  # type: ignore[arg-type]
         return replace(self, backups=runs) if kind is RunKind.BACKUP else replace(self, drills=runs)
 
-    def scheduled(self, kind: RunKind) -> bool:
+    def is_scheduled(self, kind: RunKind) -> bool:
         """Whether runs start by themselves."""
         return (
-            not self.paused and self.runs(kind) is not None and (kind is RunKind.BACKUP or self.spec.drill is not None)
+            not self.paused
+            and self.get_runs(kind) is not None
+            and (kind is RunKind.BACKUP or self.spec.drill is not None)
         )
 
-    def schedule(self, kind: RunKind) -> Schedule:
+    def get_schedule(self, kind: RunKind) -> Schedule:
         """Return the schedule, which also determines when failures raise an alarm."""
         spec = self.spec if kind is RunKind.BACKUP else self.spec.drill
-        return spec.schedule(self.spec.name) if spec is not None else _ON_REQUEST
+        return spec.build_schedule(self.spec.name) if spec is not None else _ON_REQUEST
 
-    def next_ms(self, kind: RunKind, now_ms: int) -> int:
+    def compute_next_run_ms(self, kind: RunKind, now_ms: int) -> int:
         """Return when the next run is due; 0: never."""
-        runs = self.runs(kind)
-        if runs is None or not self.scheduled(kind):
+        runs = self.get_runs(kind)
+        if runs is None or not self.is_scheduled(kind):
             return 0
-        return self.schedule(kind).after(max(now_ms, runs.table.decided_ms))
+        return self.get_schedule(kind).find_next_ms(max(now_ms, runs.table.decided_ms))
 
-    def due_ms(self, since_ms: int, now_ms: int) -> int:
+    def compute_backup_due_ms(self, since_ms: int, now_ms: int) -> int:
         """Return when the first backup after `since_ms` was due, or will be."""
         if since_ms >= now_ms:
-            return self.next_ms(RunKind.BACKUP, now_ms)
-        return self.schedule(RunKind.BACKUP).after(max(since_ms, self.backups.since_ms))
+            return self.compute_next_run_ms(RunKind.BACKUP, now_ms)
+        return self.get_schedule(RunKind.BACKUP).find_next_ms(max(since_ms, self.backups.since_ms))
 
-    def overdue_ms(self, kind: RunKind, now_ms: int) -> int:
+    def compute_overdue_ms(self, kind: RunKind, now_ms: int) -> int:
         """Return how long a run has been due without a success. 0 if none is due, or if the policy is paused."""
-        runs = self.runs(kind)
-        if runs is None or not self.scheduled(kind):
+        runs = self.get_runs(kind)
+        if runs is None or not self.is_scheduled(kind):
             return 0
-        return max(0, now_ms - self.schedule(kind).after(max(runs.last_success_ms, runs.since_ms)))
+        return max(0, now_ms - self.get_schedule(kind).find_next_ms(max(runs.last_success_ms, runs.since_ms)))
 
-    def retention_due(self, now_ms: int) -> bool:
+    def is_retention_due(self, now_ms: int) -> bool:
         """Return whether to apply the retention rules: after each success and once a day, but never while paused."""
         if self.spec.retention.keeps_all or self.paused:
             return False
         # This is also true if the clock was set back.
         return self.retained_ms < self.backups.last_success_ms or not 0 <= now_ms - self.retained_ms < DAY_MS
 
-    def updated(self, spec: Spec, now_ms: int, what: str) -> BackupPolicy:
+    def with_spec(self, spec: BackupPolicySpec, now_ms: int, changed_fields: str) -> BackupPolicy:
         """Return the policy with other settings. Its history and a running job stay.
 
         Times before the change do not count as missed under the new schedule.
         """
         backups, drills = self.backups, self.drills
         if (spec.cron, spec.zone, spec.every_ms) != (self.spec.cron, self.spec.zone, self.spec.every_ms):
-            backups = backups.restarted(now_ms)
+            backups = backups.restart_schedule(now_ms)
         if spec.drill is not None and spec.drill != self.spec.drill:
-            drills = (drills or PolicyRuns(Timetable(decided_ms=now_ms))).restarted(now_ms)
+            drills = (drills or PolicyRuns(Timetable(decided_ms=now_ms))).restart_schedule(now_ms)
         # Drills use the newest snapshot in the first repository. A new first repository has none yet.
-        last = self.last_snapshot_id if spec.places[0] == self.spec.places[0] else ""
-        policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last)
-        return policy.noted(now_ms, f"changed: {what}")
+        last_snapshot_id = self.last_snapshot_id if spec.repository_names[0] == self.spec.repository_names[0] else ""
+        policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id)
+        return policy.with_event(now_ms, f"changed: {changed_fields}")
 
-    def resumed(self, now_ms: int) -> BackupPolicy:
+    def resume(self, now_ms: int) -> BackupPolicy:
         """Return the policy after a pause. Runs that became due during the pause do not count as missed."""
-        policy = replace(self, drills=self.drills and self.drills.restarted(now_ms))
+        policy = replace(self, drills=self.drills and self.drills.restart_schedule(now_ms))
         if self.paused:
             backups = replace(self.backups, table=self.backups.table.resume(now_ms), since_ms=now_ms)
             policy = replace(policy, backups=backups)
-        return policy.noted(now_ms, "resumed")
+        return policy.with_event(now_ms, "resumed")
 
-    def for_restored_cluster(self) -> BackupPolicy:
+    def reset_for_restored_cluster(self) -> BackupPolicy:
         """Return the policy for a cluster that is restored from a snapshot: paused, without runs.
 
         Otherwise the restored cluster would write to the repositories of the original cluster, and delete from them.
@@ -415,34 +420,42 @@ class BackupPolicy:
             events=(PolicyEvent(0, text),),
         )
 
-    def noted(self, now_ms: int, text: str) -> BackupPolicy:
+    def with_event(self, now_ms: int, text: str) -> BackupPolicy:
         """Return the policy with another line in its history, unless the last line is the same."""
         if self.events and self.events[-1].text == text:
             return self
         return replace(self, events=(*self.events, PolicyEvent(now_ms, text))[-EVENT_LIMIT:])
 
-    def decided(self, kind: RunKind, table: Timetable, decisions: list[Decision], now_ms: int) -> BackupPolicy:
+    def apply_decisions(
+        self, kind: RunKind, table: Timetable, decisions: list[ScheduleDecision], now_ms: int
+    ) -> BackupPolicy:
         """Return the policy with these decisions about its runs. A run that starts gets its id before it exists."""
         policy = self.with_runs(kind, table=table)
-        shown = partial(time_text, zone=ZoneInfo(self.spec.zone))
+        format_local_time = partial(format_time, zone=ZoneInfo(self.spec.zone))
         for decision in decisions:
             match decision:
                 case StartRun(moment_ms, attempt):
                     name = self.spec.name if kind is RunKind.BACKUP else f"{self.spec.name}-drill"
-                    policy = policy.with_runs(kind, run_id=run_name(name, moment_ms, attempt))
-                    text = f"{kind} of {shown(moment_ms)} starts" + (f", attempt {attempt + 1}" if attempt else "")
-                case Skip(first_ms, last_ms, why):
-                    span = shown(first_ms) if first_ms == last_ms else f"{shown(first_ms)} to {shown(last_ms)}"
-                    text = f"no {kind} for {span}: {why}"
-                case CancelRunning(why):
-                    text = f"the current {kind} is cancelled: {why}"
-                case Alarm(moment_ms, failures):
-                    text = f"ALARM: {failures} failed in a row, the last one is the {kind} of {shown(moment_ms)}"
-            policy = policy.noted(now_ms, text)
+                    policy = policy.with_runs(kind, run_id=build_run_id(name, moment_ms, attempt))
+                    text = f"{kind} of {format_local_time(moment_ms)} starts" + (
+                        f", attempt {attempt + 1}" if attempt else ""
+                    )
+                case SkipRuns(first_ms, last_ms, reason):
+                    span = (
+                        format_local_time(first_ms)
+                        if first_ms == last_ms
+                        else f"{format_local_time(first_ms)} to {format_local_time(last_ms)}"
+                    )
+                    text = f"no {kind} for {span}: {reason}"
+                case CancelRun(reason):
+                    text = f"the current {kind} is cancelled: {reason}"
+                case RaiseAlarm(moment_ms, failures):
+                    text = f"ALARM: {failures} failed in a row, the last one is the {kind} of {format_local_time(moment_ms)}"
+            policy = policy.with_event(now_ms, text)
         return policy
 
 
-def run_name(policy: str, moment_ms: int, attempt: int) -> str:
+def build_run_id(policy_name: str, due_ms: int, attempt: int) -> str:
     """Return the id of a run. Every coordinator computes the same id, so a run cannot start twice."""
-    at = datetime.fromtimestamp(moment_ms / 1000, UTC)
-    return f"{policy}-{at:%Y%m%dT%H%M%S}.{moment_ms % 1000:03}Z-{attempt}"
+    due_time = datetime.fromtimestamp(due_ms / 1000, UTC)
+    return f"{policy_name}-{due_time:%Y%m%dT%H%M%S}.{due_ms % 1000:03}Z-{attempt}"

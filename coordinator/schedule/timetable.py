@@ -11,10 +11,10 @@ import zlib
 from dataclasses import dataclass, field, replace
 
 from coordinator.schedule.timing import Timing
-from quiesce.text import duration_text
+from quiesce.text import format_duration
 
 
-class Overlap(enum.StrEnum):
+class OverlapMode(enum.StrEnum):
     """What to do if a run is due while the previous one is still running."""
 
     SKIP = "skip"
@@ -22,7 +22,7 @@ class Overlap(enum.StrEnum):
     CANCEL = "cancel"
 
 
-class Missed(enum.StrEnum):
+class MissedRunMode(enum.StrEnum):
     """What to do about runs that were due while no coordinator was running."""
 
     RUN_ONCE = "run-once"
@@ -30,14 +30,14 @@ class Missed(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Retry:
+class RunRetry:
     """After a failure, try again `attempts` times. The pause doubles each time. Then raise an alarm."""
 
     attempts: int = 3
     first_ms: int = 60_000
     max_ms: int = 3_600_000
 
-    def pause_ms(self, failures: int) -> int:
+    def compute_backoff_ms(self, failures: int) -> int:
         """Return the pause after this many failures in a row, counted from 1."""
         return int(min(self.max_ms, self.first_ms << min(failures - 1, 30)))
 
@@ -53,9 +53,9 @@ class Schedule:
     name: str
     timing: Timing
     jitter_ms: int = 0
-    overlap: Overlap = Overlap.SKIP
-    missed: Missed = Missed.RUN_ONCE
-    retry: Retry = field(default_factory=Retry)
+    overlap: OverlapMode = OverlapMode.SKIP
+    missed: MissedRunMode = MissedRunMode.RUN_ONCE
+    retry: RunRetry = field(default_factory=RunRetry)
     # A run that starts later than this counts as missed.
     late_ms: int = 300_000
 
@@ -64,55 +64,55 @@ class Schedule:
         """The offset of this policy within the jitter."""
         return zlib.crc32(self.name.encode()) % (self.jitter_ms + 1)
 
-    def after(self, unix_ms: int) -> int:
+    def find_next_ms(self, unix_ms: int) -> int:
         """Return the first due time later than `unix_ms`."""
-        return self.timing.after(unix_ms - self.offset_ms) + self.offset_ms
+        return self.timing.find_next_ms(unix_ms - self.offset_ms) + self.offset_ms
 
-    def latest(self, unix_ms: int) -> int:
+    def find_previous_ms(self, unix_ms: int) -> int:
         """Return the last due time that is not later than `unix_ms`."""
-        return self.timing.latest(unix_ms - self.offset_ms) + self.offset_ms
+        return self.timing.find_previous_ms(unix_ms - self.offset_ms) + self.offset_ms
 
-    def coming(self, unix_ms: int, count: int) -> list[int]:
+    def list_next_times(self, unix_ms: int, count: int) -> list[int]:
         """Return the next `count` due times."""
-        moments: list[int] = []
+        due_times: list[int] = []
         for _ in range(count):
-            moments.append(self.after(moments[-1] if moments else unix_ms))
-        return moments
+            due_times.append(self.find_next_ms(due_times[-1] if due_times else unix_ms))
+        return due_times
 
 
 @dataclass(frozen=True, slots=True)
 class StartRun:
-    """Start the run that was due at `moment_ms`. `attempt` counts from 0."""
+    """Start the run that was due at `due_ms`. `attempt` counts from 0."""
 
-    moment_ms: int
+    due_ms: int
     attempt: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Skip:
+class SkipRuns:
     """Skip the runs that were due from `first_ms` to `last_ms`."""
 
     first_ms: int
     last_ms: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class CancelRunning:
+class CancelRun:
     """Cancel the current run."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Alarm:
+class RaiseAlarm:
     """This many attempts in a row have failed. An operator must look at the cause."""
 
-    moment_ms: int
+    due_ms: int
     failures: int
 
 
-Decision = StartRun | Skip | CancelRunning | Alarm
+ScheduleDecision = StartRun | SkipRuns | CancelRun | RaiseAlarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,52 +135,56 @@ class Timetable:
     manual: bool = False
     waiting_manual: bool = False
 
-    def wake_at(self, plan: Schedule) -> int | None:
+    def compute_wake_ms(self, schedule: Schedule) -> int | None:
         """Return when to call `tick` next, if no other event comes first; None: never."""
         if self.paused:
             return None
-        moment = plan.after(self.decided_ms)
-        return min(moment, self.retry_at_ms) if self.retry_at_ms else moment
+        due_ms = schedule.find_next_ms(self.decided_ms)
+        return min(due_ms, self.retry_at_ms) if self.retry_at_ms else due_ms
 
-    def tick(self, plan: Schedule, now_ms: int) -> tuple[Timetable, list[Decision]]:
+    def tick(self, schedule: Schedule, now_ms: int) -> tuple[Timetable, list[ScheduleDecision]]:
         """Decide about the runs that have become due."""
         if self.paused:
             return self, []
-        if self.decided_ms > now_ms + plan.late_ms:
+        if self.decided_ms > now_ms + schedule.late_ms:
             # The clock was ahead and was corrected. Without this, no run would start before the old time is reached
             # again.
             return replace(self, decided_ms=now_ms, retry_at_ms=0), []
-        first = plan.after(self.decided_ms)
-        if first > now_ms:
+        first_due_ms = schedule.find_next_ms(self.decided_ms)
+        if first_due_ms > now_ms:
             if self.retry_at_ms and now_ms >= self.retry_at_ms:
-                return _start(self, self.moment_ms, self.attempt + 1, manual=self.manual)
+                return _start_run(self, self.moment_ms, self.attempt + 1, manual=self.manual)
             return self, []
-        last = plan.latest(now_ms)
-        decisions: list[Decision] = []
-        if first < last:
-            before = plan.latest(last - 1)
-            decisions.append(Skip(first, before, "they were missed, and the latest stands for them"))
-        table = replace(self, decided_ms=last)
-        if now_ms - last > plan.late_ms and plan.missed is Missed.SKIP:
-            decisions.append(Skip(last, last, f"it was missed by {duration_text((now_ms - last) // 1000)}"))
+        last_due_ms = schedule.find_previous_ms(now_ms)
+        decisions: list[ScheduleDecision] = []
+        if first_due_ms < last_due_ms:
+            last_missed_ms = schedule.find_previous_ms(last_due_ms - 1)
+            decisions.append(SkipRuns(first_due_ms, last_missed_ms, "they were missed, and the latest stands for them"))
+        table = replace(self, decided_ms=last_due_ms)
+        if now_ms - last_due_ms > schedule.late_ms and schedule.missed is MissedRunMode.SKIP:
+            decisions.append(
+                SkipRuns(
+                    last_due_ms, last_due_ms, f"it was missed by {format_duration((now_ms - last_due_ms) // 1000)}"
+                )
+            )
             return table, decisions
-        table, more = _due(table, plan, last)
-        return table, decisions + more
+        table, run_decisions = _handle_due_run(table, schedule, last_due_ms)
+        return table, decisions + run_decisions
 
-    def ended(
-        self, plan: Schedule, now_ms: int, *, succeeded: bool = False, failed: bool = False
-    ) -> tuple[Timetable, list[Decision]]:
+    def end_run(
+        self, schedule: Schedule, now_ms: int, *, succeeded: bool = False, failed: bool = False
+    ) -> tuple[Timetable, list[ScheduleDecision]]:
         """Record that the current run has ended. A cancelled run has neither succeeded nor failed."""
         failures = 0 if succeeded else self.failures + failed
         table = replace(self, running=False, failures=failures)
-        decisions: list[Decision] = []
-        if failed and failures > plan.retry.attempts:
-            decisions.append(Alarm(self.moment_ms, failures))
+        decisions: list[ScheduleDecision] = []
+        if failed and failures > schedule.retry.attempts:
+            decisions.append(RaiseAlarm(self.moment_ms, failures))
         if self.waiting_ms:
-            table, more = _start(table, self.waiting_ms, 0, manual=self.waiting_manual)
-            return table, decisions + more
+            table, start_decisions = _start_run(table, self.waiting_ms, 0, manual=self.waiting_manual)
+            return table, decisions + start_decisions
         if failed and not decisions and not self.paused:
-            table = replace(table, retry_at_ms=now_ms + plan.retry.pause_ms(failures))
+            table = replace(table, retry_at_ms=now_ms + schedule.retry.compute_backoff_ms(failures))
         return table, decisions
 
     def pause(self) -> Timetable:
@@ -191,28 +195,30 @@ class Timetable:
         """Start runs again. Runs that became due during the pause do not count as missed."""
         return replace(self, paused=False, decided_ms=max(self.decided_ms, now_ms)) if self.paused else self
 
-    def run_now(self, now_ms: int) -> tuple[Timetable, list[Decision]]:
+    def start_manual_run(self, now_ms: int) -> tuple[Timetable, list[ScheduleDecision]]:
         """Start a manual run. If a run is active, the new one waits for its end, unless another one waits already."""
         if self.running:
             return (self if self.waiting_ms else replace(self, waiting_ms=now_ms, waiting_manual=True)), []
-        return _start(self, now_ms, 0, manual=True)
+        return _start_run(self, now_ms, 0, manual=True)
 
 
-def _due(table: Timetable, plan: Schedule, moment: int) -> tuple[Timetable, list[Decision]]:
+def _handle_due_run(table: Timetable, schedule: Schedule, due_ms: int) -> tuple[Timetable, list[ScheduleDecision]]:
     if not table.running:
-        return _start(table, moment, 0, manual=False)
-    if plan.overlap is Overlap.SKIP:
-        return table, [Skip(moment, moment, "the previous run has not ended")]
-    decisions: list[Decision] = []
+        return _start_run(table, due_ms, 0, manual=False)
+    if schedule.overlap is OverlapMode.SKIP:
+        return table, [SkipRuns(due_ms, due_ms, "the previous run has not ended")]
+    decisions: list[ScheduleDecision] = []
     if table.waiting_ms:
-        decisions.append(Skip(table.waiting_ms, table.waiting_ms, "a later one waits in its place"))
-    elif plan.overlap is Overlap.CANCEL:
-        decisions.append(CancelRunning("the next run is due"))
-    return replace(table, waiting_ms=moment, waiting_manual=False), decisions
+        decisions.append(SkipRuns(table.waiting_ms, table.waiting_ms, "a later one waits in its place"))
+    elif schedule.overlap is OverlapMode.CANCEL:
+        decisions.append(CancelRun("the next run is due"))
+    return replace(table, waiting_ms=due_ms, waiting_manual=False), decisions
 
 
-def _start(table: Timetable, moment: int, attempt: int, *, manual: bool) -> tuple[Timetable, list[Decision]]:
+def _start_run(
+    table: Timetable, due_ms: int, attempt: int, *, manual: bool
+) -> tuple[Timetable, list[ScheduleDecision]]:
     started = replace(
-        table, moment_ms=moment, attempt=attempt, running=True, manual=manual, waiting_ms=0, retry_at_ms=0
+        table, moment_ms=due_ms, attempt=attempt, running=True, manual=manual, waiting_ms=0, retry_at_ms=0
     )
-    return started, [StartRun(moment, attempt)]
+    return started, [StartRun(due_ms, attempt)]

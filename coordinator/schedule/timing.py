@@ -14,37 +14,37 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 from quiesce.errors import InvalidRequest
-from quiesce.text import exact_duration_text
+from quiesce.text import format_exact_duration
 
 _MINUTE = timedelta(minutes=1)
 
 
-def shown(unix_ms: int, zone: ZoneInfo) -> datetime:
+def to_wall_time(unix_ms: int, zone: ZoneInfo) -> datetime:
     """Return the local time in a zone, as a datetime without a zone."""
     return datetime.fromtimestamp(unix_ms / 1000, zone).replace(tzinfo=None)
 
 
-def moments(wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
+def wall_time_to_unix_times(wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
     """Return the Unix milliseconds at which the clock shows `wall`, ascending: none, one or two."""
-    first, second = (_unix_ms(wall, zone, fold) for fold in (0, 1))
+    first, second = (_to_unix_ms(wall, zone, fold) for fold in (0, 1))
     if first < second:
         return first, second
-    return (first,) if shown(first, zone) == wall else ()
+    return (first,) if to_wall_time(first, zone) == wall else ()
 
 
-def first_not_before(wall: datetime, zone: ZoneInfo) -> int:
+def find_first_occurrence_ms(wall: datetime, zone: ZoneInfo) -> int:
     """Return when the clock first shows `wall`. If the clock skips that time, return the moment right after the gap."""
-    while not (found := moments(wall, zone)):
+    while not (occurrences := wall_time_to_unix_times(wall, zone)):
         wall += _MINUTE
-    return found[0]
+    return occurrences[0]
 
 
-def repeated(wall: datetime, zone: ZoneInfo) -> timedelta:
+def measure_dst_overlap(wall: datetime, zone: ZoneInfo) -> timedelta:
     """Return how far the clock is set back, if it shows `wall` twice; otherwise zero."""
-    return timedelta(milliseconds=max(0, _unix_ms(wall, zone, 1) - _unix_ms(wall, zone, 0)))
+    return timedelta(milliseconds=max(0, _to_unix_ms(wall, zone, 1) - _to_unix_ms(wall, zone, 0)))
 
 
-def _unix_ms(wall: datetime, zone: ZoneInfo, fold: int) -> int:
+def _to_unix_ms(wall: datetime, zone: ZoneInfo, fold: int) -> int:
     # Arithmetic in a time zone ignores changes of the offset, so convert to UTC.
     return int(wall.replace(tzinfo=zone, fold=fold).astimezone(UTC).timestamp() * 1000)
 
@@ -55,16 +55,16 @@ _MIN_INTERVAL_MS = 60_000
 class Timing(Protocol):
     """An endless ascending sequence of times in Unix milliseconds."""
 
-    def after(self, unix_ms: int) -> int:
+    def find_next_ms(self, unix_ms: int) -> int:
         """Return the first time later than `unix_ms`."""
         ...
 
-    def latest(self, unix_ms: int) -> int:
+    def find_previous_ms(self, unix_ms: int) -> int:
         """Return the last time that is not later than `unix_ms`."""
         ...
 
 
-_NAMED = {
+_CRON_ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@weekly": "0 0 * * 0",
@@ -92,59 +92,59 @@ class Cron:
     zone: str = "UTC"
 
     def __post_init__(self) -> None:
-        _check(self.fields, self.zone)
+        _validate_cron(self.fields, self.zone)
 
-    def after(self, unix_ms: int) -> int:
+    def find_next_ms(self, unix_ms: int) -> int:
         """Return the first time later than `unix_ms`."""
         zone = ZoneInfo(self.zone)
-        start = shown(unix_ms, zone)
+        start = to_wall_time(unix_ms, zone)
         # If the clock will be set back, it shows some earlier times again. So start the search earlier.
-        walls = CronSim(self.fields, start if self._at_set_times else start - repeated(start, zone))
-        best: int | None = None
+        wall_times = CronSim(self.fields, start if self._has_fixed_times else start - measure_dst_overlap(start, zone))
+        best_ms: int | None = None
         while True:
-            found = self._due(next(walls), zone)
-            if best is not None and (not found or found[0] > best):
-                return best
-            later = [at for at in found if at > unix_ms]
-            if later and later[0] == found[0]:
+            due_times = self._resolve_due_times(next(wall_times), zone)
+            if best_ms is not None and (not due_times or due_times[0] > best_ms):
+                return best_ms
+            later = [due_ms for due_ms in due_times if due_ms > unix_ms]
+            if later and later[0] == due_times[0]:
                 return later[0]
             # Only the second occurrence is still to come. A later clock time may have its first occurrence before that.
-            best = min([*later, *([] if best is None else [best])], default=None)
+            best_ms = min([*later, *([] if best_ms is None else [best_ms])], default=None)
 
-    def latest(self, unix_ms: int) -> int:
+    def find_previous_ms(self, unix_ms: int) -> int:
         """Return the last time that is not later than `unix_ms`."""
         zone = ZoneInfo(self.zone)
-        start = shown(unix_ms, zone)
+        start = to_wall_time(unix_ms, zone)
         # Backwards, CronSim excludes the start and searches in whole minutes. If the clock was set back, it has already
         # shown some later times, so start the search later.
-        start = (start + repeated(start, zone)).replace(second=0, microsecond=0) + timedelta(minutes=1)
-        walls = CronSim(self.fields, start, reverse=True)
-        best: int | None = None
+        start = (start + measure_dst_overlap(start, zone)).replace(second=0, microsecond=0) + timedelta(minutes=1)
+        wall_times = CronSim(self.fields, start, reverse=True)
+        best_ms: int | None = None
         while True:
-            found = self._due(next(walls), zone)
-            if best is not None and (not found or found[-1] < best):
-                return best
-            earlier = [at for at in found if at <= unix_ms]
-            if earlier and earlier[-1] == found[-1]:
+            due_times = self._resolve_due_times(next(wall_times), zone)
+            if best_ms is not None and (not due_times or due_times[-1] < best_ms):
+                return best_ms
+            earlier = [due_ms for due_ms in due_times if due_ms <= unix_ms]
+            if earlier and earlier[-1] == due_times[-1]:
                 return earlier[-1]
-            best = max([*earlier, *([] if best is None else [best])], default=None)
+            best_ms = max([*earlier, *([] if best_ms is None else [best_ms])], default=None)
 
     @property
     def fields(self) -> str:
         """The five fields of the expression."""
-        return _NAMED.get(self.expression, self.expression)
+        return _CRON_ALIASES.get(self.expression, self.expression)
 
     @property
-    def _at_set_times(self) -> bool:
+    def _has_fixed_times(self) -> bool:
         return not any(field.startswith("*") for field in self.fields.split()[:2])
 
-    def _due(self, wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
+    def _resolve_due_times(self, wall: datetime, zone: ZoneInfo) -> tuple[int, ...]:
         """Return the Unix milliseconds at which a matching clock time is due."""
-        return (first_not_before(wall, zone),) if self._at_set_times else moments(wall, zone)
+        return (find_first_occurrence_ms(wall, zone),) if self._has_fixed_times else wall_time_to_unix_times(wall, zone)
 
 
 @dataclass(frozen=True, slots=True)
-class Every:
+class FixedInterval:
     """Regular times with a fixed interval, counted from `anchor_ms`.
 
     Raises:
@@ -156,14 +156,14 @@ class Every:
 
     def __post_init__(self) -> None:
         if self.interval_ms < _MIN_INTERVAL_MS:
-            interval = exact_duration_text(self.interval_ms)
+            interval = format_exact_duration(self.interval_ms)
             raise InvalidRequest(detail=f"an interval of {interval} is shorter than a minute")
 
-    def after(self, unix_ms: int) -> int:
+    def find_next_ms(self, unix_ms: int) -> int:
         """Return the first time later than `unix_ms`."""
-        return self.latest(unix_ms) + self.interval_ms
+        return self.find_previous_ms(unix_ms) + self.interval_ms
 
-    def latest(self, unix_ms: int) -> int:
+    def find_previous_ms(self, unix_ms: int) -> int:
         """Return the last time that is not later than `unix_ms`."""
         return self.anchor_ms + (unix_ms - self.anchor_ms) // self.interval_ms * self.interval_ms
 
@@ -178,7 +178,7 @@ def check_zone(zone: str) -> None:
 
 # A policy is checked each time it is read, always with the same result.
 @lru_cache(maxsize=1_024)
-def _check(expression: str, zone: str) -> None:
+def _validate_cron(expression: str, zone: str) -> None:
     check_zone(zone)
     if len(expression.split()) != 5:
         raise InvalidRequest(detail=f"`{expression}` is not a cron expression. Examples: `30 2 * * *`, `@daily`")

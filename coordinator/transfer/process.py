@@ -18,7 +18,6 @@ from typing import IO, Any
 
 import msgspec
 
-from coordinator.child import Child
 from quiesce import errors
 from quiesce.errors import (
     DeadlineExceeded,
@@ -28,13 +27,14 @@ from quiesce.errors import (
     QuiesceError,
     TransferFailed,
     TransferRefused,
-    disk_failed,
+    build_disk_error,
 )
-from quiesce.orientdb import ImportOptions
-from quiesce.orientdb.options import declared
 from quiesce.v1.transfer_pb2 import ImportSettings
+from quiesce_core.daemon.child_process import ChildCommand
+from quiesce_core.orientdb import ImportOptions
+from quiesce_core.orientdb.options import list_declared_options
 
-_LOCK = "transfers.lock"
+_LOCK_FILE = "transfers.lock"
 _PREFIX = "transfer-"
 
 
@@ -43,51 +43,53 @@ class Spool:
 
     Args:
         path: the parent directory. It is created at its first use.
-        limit: maximum bytes of all transfers together.
+        max_bytes: maximum bytes of all transfers together.
         most: maximum number of transfers at a time.
     """
 
-    def __init__(self, path: Path, *, limit: int, maximum: int) -> None:
+    def __init__(self, path: Path, *, max_bytes: int, max_transfers: int) -> None:
         self.path = path
-        self.limit = limit
-        self.maximum = maximum
-        self._used = 0
-        self._open = 0
+        self.max_bytes = max_bytes
+        self.max_transfers = max_transfers
+        self._used_bytes = 0
+        self._active_transfers = 0
         self._lock: IO[str] | None = None
 
     @contextlib.contextmanager
-    def place(self) -> Iterator[TransferDirectory]:
+    def allocate_directory(self) -> Iterator[TransferDirectory]:
         """Provide a directory for one transfer, and remove it after the block.
 
         Raises:
             TransferRefused: too many transfers are running.
             FileUnusable, DirectoryInUse, DiskFailed: the directory cannot be used.
         """
-        if self._open >= self.maximum:
-            raise TransferRefused(detail=f"{self._open} transfers are running, which is the limit `transfers`")
-        self._hold()
+        if self._active_transfers >= self.max_transfers:
+            raise TransferRefused(
+                detail=f"{self._active_transfers} transfers are running, which is the limit `transfers`"
+            )
+        self._lock_and_clean_directory()
         try:
             directory = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=self.path))
         except OSError as error:
-            raise disk_failed("mkdir", self.path, error) from error
-        self._open += 1
-        place = TransferDirectory(self, directory)
+            raise build_disk_error("mkdir", self.path, error) from error
+        self._active_transfers += 1
+        transfer_directory = TransferDirectory(self, directory)
         try:
-            yield place
+            yield transfer_directory
         finally:
-            self._open -= 1
-            self._used -= place.size
+            self._active_transfers -= 1
+            self._used_bytes -= transfer_directory.size_bytes
             shutil.rmtree(directory, ignore_errors=True)
 
-    def take(self, size: int) -> None:
+    def reserve_bytes(self, size: int) -> None:
         """Add to the total size. Raises TransferRefused if it exceeds the limit."""
-        if self._used + size > self.limit:
+        if self._used_bytes + size > self.max_bytes:
             raise TransferRefused(
-                detail=f"the files of all transfers would exceed {self.limit} bytes, the limit `transfer_limit`"
+                detail=f"the files of all transfers would exceed {self.max_bytes} bytes, the limit `transfer_limit`"
             )
-        self._used += size
+        self._used_bytes += size
 
-    def _hold(self) -> None:
+    def _lock_and_clean_directory(self) -> None:
         """Lock the directory, and remove what a crashed coordinator has left in it."""
         if self._lock is not None:
             return
@@ -95,75 +97,75 @@ class Spool:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.path.lstat().st_uid != os.geteuid() or self.path.is_symlink():
                 raise FileUnusable(file=self.path, detail="it belongs to another user")
-            lock = (self.path / _LOCK).open("a")
+            lock = (self.path / _LOCK_FILE).open("a")
         except OSError as error:
-            raise disk_failed("open", self.path, error) from error
+            raise build_disk_error("open", self.path, error) from error
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             lock.close()
-            raise DirectoryInUse(path=self.path, lock=_LOCK) from error
+            raise DirectoryInUse(path=self.path, lock=_LOCK_FILE) from error
         self._lock = lock
-        for left in self.path.glob(f"{_PREFIX}*"):
-            shutil.rmtree(left, ignore_errors=True)
+        for leftover in self.path.glob(f"{_PREFIX}*"):
+            shutil.rmtree(leftover, ignore_errors=True)
 
 
 class TransferDirectory:
     """The directory of one transfer."""
 
-    def __init__(self, spool: Spool, directory: Path) -> None:
+    def __init__(self, spool: Spool, path: Path) -> None:
         self._spool = spool
-        self.directory = directory
-        self.size = 0
+        self.path = path
+        self.size_bytes = 0
 
-    def grow(self, size: int) -> None:
+    def reserve_bytes(self, size: int) -> None:
         """Add to the size of this transfer. Raises TransferRefused."""
-        self._spool.take(size)
-        self.size += size
+        self._spool.reserve_bytes(size)
+        self.size_bytes += size
 
-    def grown_to(self, size: int) -> None:
+    def reserve_up_to(self, total_bytes: int) -> None:
         """Update the size of this transfer after a child process has written to it. Raises TransferRefused."""
-        if size > self.size:
-            self.grow(size - self.size)
+        if total_bytes > self.size_bytes:
+            self.reserve_bytes(total_bytes - self.size_bytes)
 
 
-def append(file: IO[bytes], data: bytes) -> None:
+def append_to_file(file: IO[bytes], data: bytes) -> None:
     """Write bytes to a file; blocks. Raises DiskFailed."""
     try:
         file.write(data)
     except OSError as error:
-        raise disk_failed("write", Path(file.name), error) from error
+        raise build_disk_error("write", Path(file.name), error) from error
 
 
 # After SIGTERM the process rolls back its work, and gives up after 30 s.
-END_S = 40.0
+TERMINATE_TIMEOUT_S = 40.0
 
-Line = dict[str, Any]
+OutputLine = dict[str, Any]
 
 
 class TransferProcess:
     """One child process, which ends when this process ends. `idle_s` is the maximum time between two lines."""
 
-    def __init__(self, place: TransferDirectory, *, idle_s: float) -> None:
-        self._place = place
+    def __init__(self, directory: TransferDirectory, *, idle_s: float) -> None:
+        self._directory = directory
         self._idle_s = idle_s
-        self._child: Child | None = None
+        self._child: ChildCommand | None = None
 
-    async def run(self, arguments: Sequence[str], *, file_name: str) -> AsyncIterator[Line]:
+    async def run(self, arguments: Sequence[str], *, file_name: str) -> AsyncIterator[OutputLine]:
         """Start the process and yield its lines. The last line is the result.
 
         Raises:
             QuiesceError: the error that the process reported, with `file_name` instead of the spooled file's name.
             TransferFailed: the process died, or could not be started.
         """
-        log = self._place.directory / "log"
+        log_path = self._directory.path / "log"
         try:
-            self._child = await Child.start(
-                ["--output", "json", *arguments], directory=self._place.directory, log=log, read=True
+            self._child = await ChildCommand.start(
+                ["--output", "json", *arguments], directory=self._directory.path, log_path=log_path, capture_stdout=True
             )
         except OSError as error:
             raise TransferFailed(detail=f"no process could be started: {error}") from error
-        lines = self._child.lines()
+        lines = self._child.read_lines()
         while True:
             try:
                 async with asyncio.timeout(self._idle_s):
@@ -172,55 +174,55 @@ class TransferProcess:
                 raise DeadlineExceeded(operation="The transfer", seconds=f"{self._idle_s:g}") from None
             if line is None:
                 break
-            yield _parsed(line)
-        code = await self._child.wait()
-        if code:
-            raise _failure(self._child.last_words(), code, file_name)
+            yield _parse_output_line(line)
+        exit_code = await self._child.wait()
+        if exit_code:
+            raise _parse_process_error(self._child.read_last_log_line(), exit_code, file_name)
 
-    async def end(self) -> None:
+    async def terminate(self) -> None:
         """Let the process roll back its work, and wait until it has ended."""
         if self._child is None:
             return
         self._child.terminate()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(END_S):
+            async with asyncio.timeout(TERMINATE_TIMEOUT_S):
                 # Read the remaining output, because a full pipe would keep the process from ending.
-                async for _ in self._child.lines():
+                async for _ in self._child.read_lines():
                     pass
                 await self._child.wait()
         await self._child.kill()
 
 
-def _parsed(line: bytes) -> Line:
+def _parse_output_line(line: bytes) -> OutputLine:
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
     except msgspec.DecodeError as error:
         raise TransferFailed(detail=f"the output of the process is invalid: {line[:100]!r}") from error
 
 
-def _failure(last_words: str, code: int, file_name: str) -> QuiesceError:
+def _parse_process_error(last_log_line: str, exit_code: int, file_name: str) -> QuiesceError:
     try:
-        said = msgspec.json.decode(last_words, type=dict[str, Any])
-        if said["reason"] == "USAGE":
-            return InvalidRequest(detail=said["message"])
-        fields = {**said["fields"], **({"file": file_name} if "file" in said["fields"] else {})}
-        return errors.from_reason(said["reason"], fields)
+        error_json = msgspec.json.decode(last_log_line, type=dict[str, Any])
+        if error_json["reason"] == "USAGE":
+            return InvalidRequest(detail=error_json["message"])
+        fields = {**error_json["fields"], **({"file": file_name} if "file" in error_json["fields"] else {})}
+        return errors.build_error_from_reason(error_json["reason"], fields)
     except (msgspec.DecodeError, KeyError, TypeError):
-        return TransferFailed(detail=f"the process ended with {code}: {last_words}")
+        return TransferFailed(detail=f"the process ended with {exit_code}: {last_log_line}")
 
 
-def import_arguments(settings: ImportSettings) -> list[str]:
+def build_import_arguments(settings: ImportSettings) -> list[str]:
     """Return the equivalent flags of `quiesce import`."""
-    given = {descriptor.name: value for descriptor, value in settings.ListFields()}
+    values_by_name = {descriptor.name: value for descriptor, value in settings.ListFields()}
     arguments = []
-    for name, default, one in declared(ImportOptions):
-        value = given.get(name)
+    for name, default, spec in list_declared_options(ImportOptions):
+        value = values_by_name.get(name)
         if default is False:
-            arguments += [f"--{one.flag}"] if value else []
+            arguments += [f"--{spec.flag}"] if value else []
         elif isinstance(value, bool):
-            arguments.append(f"--{one.flag}={str(value).lower()}")
+            arguments.append(f"--{spec.flag}={str(value).lower()}")
         elif isinstance(value, str):
-            arguments.append(f"--{one.flag}={value}")
+            arguments.append(f"--{spec.flag}={value}")
         else:
-            arguments += [f"--{one.flag}={item}" for item in value or ()]
+            arguments += [f"--{spec.flag}={item}" for item in value or ()]
     return arguments

@@ -11,10 +11,16 @@ from typing import Any
 import grpc.aio
 import msgspec
 
-from coordinator.transfer.process import Line, Spool, TransferDirectory, TransferProcess, append, import_arguments
+from coordinator.transfer.process import (
+    OutputLine,
+    Spool,
+    TransferDirectory,
+    TransferProcess,
+    append_to_file,
+    build_import_arguments,
+)
 from quiesce.errors import DeadlineExceeded, InvalidRequest, TransferRefused
 from quiesce.limits import WINDOW_BYTES
-from quiesce.rpc.access import check_caller
 from quiesce.v1 import transfer_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.transfer_pb2 import (
@@ -27,10 +33,11 @@ from quiesce.v1.transfer_pb2 import (
     TransferProgress,
 )
 from quiesce.v1.transfer_pb2_grpc import TransfersServicer
+from quiesce_core.server.access import authorize_current_caller
 
 TRANSFER_SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfers"].full_name
 _CHUNK_BYTES = 256 << 10
-_WATCH_S = 0.2
+_SIZE_POLL_S = 0.2
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -50,12 +57,12 @@ class TransferService(TransfersServicer):
         self._stall_s = stall_s
         self._idle_s = idle_s
         # Tasks that wait until child processes have rolled back their work.
-        self._ending: set[asyncio.Task[None]] = set()
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
 
     async def stop(self, limit_s: float) -> None:
         """Wait `limit_s` seconds at most until child processes have rolled back their work."""
-        if self._ending:
-            await asyncio.wait(self._ending, timeout=limit_s)
+        if self._cleanup_tasks:
+            await asyncio.wait(self._cleanup_tasks, timeout=limit_s)
 
     async def Import(  # type: ignore[override]  # noqa: N802 - it writes to its context, which can be waited for
         self,
@@ -63,81 +70,81 @@ class TransferService(TransfersServicer):
         context: Context,
     ) -> None:
         """Receive a file, then import it."""
-        header = await self._header(context)
+        header = await self._read_import_header(context)
         # The guard has only seen the call, and not the name of the database.
-        check_caller(header, RIGHT_SCHEMA)
-        async with self._working() as (place, work):
-            file = place.directory / "file"
-            await self._receive(context, place, file)
+        authorize_current_caller(header, RIGHT_SCHEMA)
+        async with self._open_transfer() as (directory, process):
+            file = directory.path / "file"
+            await self._receive_file(context, directory, file)
             arguments = ["import", str(file), f"--database={header.database}", f"--cluster={self._cluster}"]
-            arguments += import_arguments(header.settings)
-            async for line in work.run(arguments, file_name=header.file_name or "the file"):
+            arguments += build_import_arguments(header.settings)
+            async for line in process.run(arguments, file_name=header.file_name or "the file"):
                 if line.get("type") == "result":
-                    for part in _report(line):
-                        await self._send(context, ImportResponse(report=part))
+                    for part in _split_report_into_chunks(line):
+                        await self._send_response(context, ImportResponse(report=part))
                 else:
-                    await self._send(context, _response(ImportResponse, line))
+                    await self._send_response(context, _build_response(ImportResponse, line))
 
     async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         """Export to a file, then send it."""
-        async with self._working() as (place, work):
-            path = place.directory / ("file.json" if request.plain else "file.json.gz")
+        async with self._open_transfer() as (directory, process):
+            path = directory.path / ("file.json" if request.plain else "file.json.gz")
             arguments = ["export", f"--cluster={self._cluster}", *(["--plain"] if request.plain else [])]
             arguments += ["--", request.database, str(path)]
-            result: Line = {}
-            async with _bounded(place):
-                async for line in work.run(arguments, file_name=request.database):
+            result: OutputLine = {}
+            async with _enforce_spool_limit(directory):
+                async for line in process.run(arguments, file_name=request.database):
                     if line.get("type") == "result":
                         result = line
                     else:
-                        await self._send(context, _response(ExportResponse, line))
+                        await self._send_response(context, _build_response(ExportResponse, line))
             with path.open("rb") as stream:
                 while data := await asyncio.to_thread(stream.read, _CHUNK_BYTES):
-                    await self._send(context, ExportResponse(data=data))
-            for part in _report(result):
-                await self._send(context, ExportResponse(report=part))
+                    await self._send_response(context, ExportResponse(data=data))
+            for part in _split_report_into_chunks(result):
+                await self._send_response(context, ExportResponse(report=part))
 
     @contextlib.asynccontextmanager
-    async def _working(self) -> AsyncIterator[tuple[TransferDirectory, TransferProcess]]:
+    async def _open_transfer(self) -> AsyncIterator[tuple[TransferDirectory, TransferProcess]]:
         """Provide a directory and a child process for one transfer. They are cleaned up in the background."""
-        held = contextlib.ExitStack()
-        place = held.enter_context(self._spool.place())
-        work = TransferProcess(place, idle_s=self._idle_s)
+        resources = contextlib.ExitStack()
+        directory = resources.enter_context(self._spool.allocate_directory())
+        process = TransferProcess(directory, idle_s=self._idle_s)
         try:
-            yield place, work
+            yield directory, process
         finally:
-            task = asyncio.create_task(_finish(work, held))
-            self._ending.add(task)
-            task.add_done_callback(self._ending.discard)
+            task = asyncio.create_task(_clean_up_transfer(process, resources))
+            self._cleanup_tasks.add(task)
+            task.add_done_callback(self._cleanup_tasks.discard)
 
-    async def _header(self, context: Context) -> ImportHeader:
-        request = await self._next(context)
+    async def _read_import_header(self, context: Context) -> ImportHeader:
+        request = await self._read_next_request(context)
         if request is None or request.WhichOneof("part") != "header":
             raise InvalidRequest(detail="the first message of a transfer must be its header")
         return request.header
 
-    async def _receive(self, context: Context, place: TransferDirectory, path: Path) -> None:
+    async def _receive_file(self, context: Context, directory: TransferDirectory, path: Path) -> None:
         """Write the received data to a file.
 
         After each window, the size is counted and confirmed to the caller. A caller that waits for the confirmation has
         no data in transit when the transfer is refused.
         """
-        received = told = 0
-        await self._send(context, ImportResponse(received=0))
+        received_bytes = acknowledged_bytes = 0
+        await self._send_response(context, ImportResponse(received=0))
         with path.open("wb") as file:
-            while (request := await self._next(context)) is not None:
+            while (request := await self._read_next_request(context)) is not None:
                 if request.WhichOneof("part") != "data" or len(request.data) > WINDOW_BYTES:
                     raise InvalidRequest(detail=f"each message after the header must contain 1 to {WINDOW_BYTES} bytes")
-                await asyncio.to_thread(append, file, request.data)
-                received += len(request.data)
-                if received - told >= WINDOW_BYTES:
-                    place.grow(received - told)
-                    told = received
-                    await self._send(context, ImportResponse(received=received))
-        place.grow(received - told)
-        await self._send(context, ImportResponse(received=received))
+                await asyncio.to_thread(append_to_file, file, request.data)
+                received_bytes += len(request.data)
+                if received_bytes - acknowledged_bytes >= WINDOW_BYTES:
+                    directory.reserve_bytes(received_bytes - acknowledged_bytes)
+                    acknowledged_bytes = received_bytes
+                    await self._send_response(context, ImportResponse(received=received_bytes))
+        directory.reserve_bytes(received_bytes - acknowledged_bytes)
+        await self._send_response(context, ImportResponse(received=received_bytes))
 
-    async def _next(self, context: Context) -> ImportRequest | None:
+    async def _read_next_request(self, context: Context) -> ImportRequest | None:
         try:
             async with asyncio.timeout(self._stall_s):
                 request = await context.read()
@@ -147,7 +154,7 @@ class TransferService(TransfersServicer):
             ) from None
         return None if request is grpc.aio.EOF else request
 
-    async def _send(self, context: Context, message: ImportResponse | ExportResponse) -> None:
+    async def _send_response(self, context: Context, message: ImportResponse | ExportResponse) -> None:
         try:
             async with asyncio.timeout(self._stall_s):
                 await context.write(message)
@@ -158,7 +165,7 @@ class TransferService(TransfersServicer):
 
 
 @contextlib.asynccontextmanager
-async def _bounded(place: TransferDirectory) -> AsyncIterator[None]:
+async def _enforce_spool_limit(directory: TransferDirectory) -> AsyncIterator[None]:
     """Count the bytes that a child process writes while the block runs.
 
     Raises:
@@ -166,46 +173,46 @@ async def _bounded(place: TransferDirectory) -> AsyncIterator[None]:
     """
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - a handler runs in one
-    refused: list[TransferRefused] = []
+    refusals: list[TransferRefused] = []
 
-    async def watch() -> None:
+    async def watch_size() -> None:
         while True:
             try:
-                place.grown_to(await asyncio.to_thread(_size, place.directory))
+                directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
             except TransferRefused as error:
-                refused.append(error)
+                refusals.append(error)
                 task.cancel()
                 return
-            await asyncio.sleep(_WATCH_S)
+            await asyncio.sleep(_SIZE_POLL_S)
 
-    watching = asyncio.create_task(watch())
+    watch_task = asyncio.create_task(watch_size())
     try:
         yield
     except asyncio.CancelledError:
-        if not refused:
+        if not refusals:
             raise
         task.uncancel()
-        raise refused[0] from None
+        raise refusals[0] from None
     finally:
-        watching.cancel()
+        watch_task.cancel()
 
 
-def _size(directory: Path) -> int:
+def _measure_directory_bytes(directory: Path) -> int:
     size = 0
-    for one in directory.iterdir():
+    for path in directory.iterdir():
         with contextlib.suppress(FileNotFoundError):
-            size += one.stat().st_size
+            size += path.stat().st_size
     return size
 
 
-async def _finish(work: TransferProcess, held: contextlib.ExitStack) -> None:
+async def _clean_up_transfer(process: TransferProcess, resources: contextlib.ExitStack) -> None:
     try:
-        await work.end()
+        await process.terminate()
     finally:
-        await asyncio.to_thread(held.close)
+        await asyncio.to_thread(resources.close)
 
 
-def _progress(line: Line) -> TransferProgress:
+def _to_progress_message(line: OutputLine) -> TransferProgress:
     return TransferProgress(
         title=str(line.get("title", "")),
         done=int(line.get("done", 0)),
@@ -214,16 +221,22 @@ def _progress(line: Line) -> TransferProgress:
     )
 
 
-def _message(line: Line) -> TransferMessage:
-    facts = {name: value for name, value in line.items() if name not in {"type", "text"}}
-    return TransferMessage(text=str(line.get("text", "")), facts=msgspec.json.encode(facts))
+def _to_transfer_message(line: OutputLine) -> TransferMessage:
+    details = {name: value for name, value in line.items() if name not in {"type", "text"}}
+    return TransferMessage(text=str(line.get("text", "")), facts=msgspec.json.encode(details))
 
 
-def _report(line: Line) -> Iterator[bytes]:
+def _split_report_into_chunks(line: OutputLine) -> Iterator[bytes]:
     """Return the result in parts that fit into messages. It lists all records that an import has skipped."""
     report = msgspec.json.encode({name: value for name, value in line.items() if name != "type"})
-    return (report[first : first + _CHUNK_BYTES] for first in range(0, len(report), _CHUNK_BYTES))
+    return (report[offset : offset + _CHUNK_BYTES] for offset in range(0, len(report), _CHUNK_BYTES))
 
 
-def _response(kind: type[ImportResponse | ExportResponse], line: Line) -> ImportResponse | ExportResponse:
-    return kind(progress=_progress(line)) if line.get("type") == "progress" else kind(message=_message(line))
+def _build_response(
+    response_type: type[ImportResponse | ExportResponse], line: OutputLine
+) -> ImportResponse | ExportResponse:
+    return (
+        response_type(progress=_to_progress_message(line))
+        if line.get("type") == "progress"
+        else response_type(message=_to_transfer_message(line))
+    )

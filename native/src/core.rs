@@ -16,7 +16,7 @@ use crate::view::LogView;
 /// The maximum size in bytes of the committed entries that raft-rs copies into one ready.
 const COMMITTED_BYTES: u64 = 16 << 20;
 
-#[pyclass(module = "quiesce._native")]
+#[pyclass(module = "quiesce_core._native")]
 pub struct RaftCore {
     node: RawNode<LogView>,
     /// The ready that was returned last, until `advance`.

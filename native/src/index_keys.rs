@@ -1,6 +1,6 @@
 //! Computes the index keys of many records. docs/formats/index-key.md describes every byte.
 //!
-//! `entries_of` in quiesce/indexing.py is the reference. It also gets each record that is not plain:
+//! `build_index_entries` in quiesce/indexing.py is the reference. It also gets each record that is not plain:
 //! a value does not fit its type, a text has escapes, or the like.
 
 use std::cell::Cell;

@@ -24,7 +24,7 @@ use crate::java_syntax::{class_of, parse, Node, Syntax};
 
 const MOST_CHARACTERS: usize = 4_096;
 /// A pattern that must match the whole text, like `String.matches` in Java.
-#[pyclass(frozen, module = "quiesce._native")]
+#[pyclass(frozen, module = "quiesce_core._native")]
 pub struct Pattern {
     automaton: dense::DFA<Vec<u32>>,
     start: StateID,

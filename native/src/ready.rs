@@ -9,7 +9,7 @@ use crate::convert;
 /// (index, term, data, voters, learners).
 type SnapshotParts = (u64, u64, Py<PyBytes>, Vec<u64>, Vec<u64>);
 
-#[pyclass(frozen, get_all, module = "quiesce._native")]
+#[pyclass(frozen, get_all, module = "quiesce_core._native")]
 pub struct Ready {
     /// [(to, message)] that may be sent at once.
     messages: Py<PyList>,
@@ -80,7 +80,7 @@ impl Ready {
 }
 
 /// The actions that are possible after a `Ready` is on disk.
-#[pyclass(frozen, get_all, module = "quiesce._native")]
+#[pyclass(frozen, get_all, module = "quiesce_core._native")]
 pub struct LightReady {
     messages: Py<PyList>,
     snapshots: Py<PyList>,

@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from nodes.config import NodeConfig
-from nodes.data_directory import DataDirectory, Identity, write_identity
-from nodes.levels import check_supported
+from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
+from nodes.levels import check_level_supported
 from nodes.raft import initialise_log
 from nodes.state import ReplicatedState, membership
-from quiesce.addresses import client_address, format_members, parse_node_address
+from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient
-from quiesce.client.connections import Connection, Connections
-from quiesce.client.connections import call as call_node
+from quiesce.client.connections import Connection, ConnectionPool
+from quiesce.client.connections import call_unary as call_node
 from quiesce.errors import (
     InvalidConfiguration,
     NodeIdTaken,
@@ -28,31 +28,31 @@ from quiesce.errors import (
     QuiesceError,
     WrongCluster,
 )
-from quiesce.snapshot.history import Lineage
 from quiesce.v1 import node_pb2
+from quiesce_core.snapshot.history import Lineage
 
-_ASK_S = 2.0
-_PAUSE_S = 0.5
-_SAY_S = 10.0
+_REQUEST_TIMEOUT_S = 2.0
+_RETRY_INTERVAL_S = 0.5
+_WARNING_INTERVAL_S = 10.0
 _log = structlog.get_logger("join")
 
 
-def check_join(config: NodeConfig) -> None:
+def check_join_config(config: NodeConfig) -> None:
     """Check the configuration of a node that joins.
 
     Raises:
         InvalidConfiguration: it sets options that the cluster decides, or names no other node.
     """
-    for key, given in (("members", bool(config.members)), ("await_restore", config.await_restore)):
-        if given:
+    for key, is_set in (("members", bool(config.members)), ("await_restore", config.await_restore)):
+        if is_set:
             raise InvalidConfiguration(detail=f"join: it cannot be used together with {key}; remove one of them")
-    if set(config.join) == {client_address(config.advertise)}:
+    if set(config.join) == {to_client_address(config.advertise)}:
         raise InvalidConfiguration(
             detail=f"join: {config.join[0]} is the address of this node; set the address of a member"
         )
 
 
-def admitted(config: NodeConfig, answer: node_pb2.MemberList) -> Identity | None:
+def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList) -> NodeIdentity | None:
     """Return the identity of the new node from a member's answer, or None if it must wait.
 
     Only an answer of the leader counts. It has the progress of each node, and other members may not know the change
@@ -65,37 +65,37 @@ def admitted(config: NodeConfig, answer: node_pb2.MemberList) -> Identity | None
         NodeIdTaken: a node with this id has taken part already.
         InvalidConfiguration: the node was added with a different address.
     """
-    lineage = Lineage.reported(answer)
+    lineage = Lineage.from_member_list(member_list)
     if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
         raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
-    if config.node_id in answer.removed_node_ids:
-        raise NodeRemoved(node_id=config.node_id, cluster_id=answer.cluster_id)
-    check_supported(answer.level)
-    members = {member.node_id: member for member in answer.members}
-    me = members.get(config.node_id)
-    if me is None or not any(member.HasField("match_index") for member in members.values()):
+    if config.node_id in member_list.removed_node_ids:
+        raise NodeRemoved(node_id=config.node_id, cluster_id=member_list.cluster_id)
+    check_level_supported(member_list.level)
+    members = {member.node_id: member for member in member_list.members}
+    own_member = members.get(config.node_id)
+    if own_member is None or not any(member.HasField("match_index") for member in members.values()):
         return None
-    if not me.learner or me.match_index:
+    if not own_member.learner or own_member.match_index:
         # The node has lost entries that it acknowledged, and the leader relies on them.
         raise NodeIdTaken(
             node_id=config.node_id,
-            detail=f"the node at {me.address} was already part of the cluster, but {config.data} has no data of it. "
+            detail=f"the node at {own_member.address} was already part of the cluster, but {config.data} has no data of it. "
             f"If its data is lost, remove it: quiesce nodes remove {config.node_id}",
         )
     addresses = {
         node: parse_node_address(f"node {node}", f"{member.address}@{member.internal_port}")
         for node, member in members.items()
     }
-    added = addresses[config.node_id]
-    if added != config.advertise:
+    added_address = addresses[config.node_id]
+    if added_address != config.advertise:
         raise InvalidConfiguration(
-            detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added}. "
-            f"Start it with --advertise {added}, or run: quiesce nodes address {config.node_id}={config.advertise}"
+            detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added_address}. "
+            f"Start it with --advertise {added_address}, or run: quiesce nodes address {config.node_id}={config.advertise}"
         )
-    return Identity.of(config.node_id, lineage, addresses)
+    return NodeIdentity.from_lineage(config.node_id, lineage, addresses)
 
 
-async def join(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> Identity | None:
+async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> NodeIdentity | None:
     """Wait until the node is a member, then create its data directory. Return None if stopped earlier.
 
     After a crash in between, the directory is created again. No other node relies on its content yet.
@@ -106,104 +106,108 @@ async def join(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> 
         DirectoryNotEmpty: the data directory is not empty.
         DiskFailed: a disk operation failed.
     """
-    waiting = asyncio.ensure_future(_wait(config, time.monotonic))
-    stopped = asyncio.ensure_future(stop.wait())
+    wait_task = asyncio.ensure_future(_wait_until_added(config, time.monotonic))
+    stop_task = asyncio.ensure_future(stop.wait())
     try:
-        await asyncio.wait([waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
-        if not waiting.done():
+        await asyncio.wait([wait_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        if not wait_task.done():
             return None
-        identity = waiting.result()
+        identity = wait_task.result()
     finally:
-        for task in (waiting, stopped):
+        for task in (wait_task, stop_task):
             task.cancel()
-        await asyncio.gather(waiting, stopped, return_exceptions=True)
-    data.begin()
+        await asyncio.gather(wait_task, stop_task, return_exceptions=True)
+    data.begin_initialization()
     # An empty log at index 0 is older than any log of a cluster. So the leader sends a checkpoint, which also names the
     # voters.
     initialise_log(data.raft, index=0, term=0, voters=())
     write_identity(data.path, identity)
-    data.finished()
+    data.finish_initialization()
     _log.info("joined", cluster_id=identity.cluster_id, members=format_members(identity.members))
     return identity
 
 
-async def _wait(config: NodeConfig, monotonic: Callable[[], float]) -> Identity:
-    connections = Connections(Connection)
-    started = said = monotonic()
-    own = client_address(config.advertise)
-    addresses = [address for address in config.join if address != own]
-    led = False
+async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
+    connections = ConnectionPool(Connection)
+    started_at = warned_at = monotonic()
+    own_address = to_client_address(config.advertise)
+    addresses = [address for address in config.join if address != own_address]
+    had_leader = False
     _log.info("joining", asking=", ".join(addresses), node=f"{config.node_id}={config.advertise}")
     try:
         while True:
-            answers, errors = await _ask(connections, addresses)
-            clusters = {answer.cluster_id for answer in answers}
-            if len(clusters) > 1:
+            responses, errors = await _fetch_member_lists(connections, addresses)
+            cluster_ids = {response.cluster_id for response in responses}
+            if len(cluster_ids) > 1:
                 raise InvalidConfiguration(
-                    detail=f"join: the nodes belong to different clusters: {', '.join(clusters)}"
+                    detail=f"join: the nodes belong to different clusters: {', '.join(cluster_ids)}"
                 )
-            for answer in answers:
-                led = led or bool(answer.leader_id)
-                if (identity := admitted(config, answer)) is not None:
+            for response in responses:
+                had_leader = had_leader or bool(response.leader_id)
+                if (identity := build_identity_if_added(config, response)) is not None:
                     return identity
             # The leader may be a member that the configuration does not name.
-            known = (member.address for answer in answers for member in answer.members)
-            addresses = [address for address in dict.fromkeys([*config.join, *known]) if address != own]
+            member_addresses = (member.address for response in responses for member in response.members)
+            addresses = [
+                address for address in dict.fromkeys([*config.join, *member_addresses]) if address != own_address
+            ]
             now = monotonic()
-            if config.require_leader_within and not led and now - started >= config.require_leader_within:
+            if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
                 raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
-            if now - said >= _SAY_S:
-                said = now
-                _log.warning("still waiting to join", **_waits_for(config, answers, errors))
-            await asyncio.sleep(_PAUSE_S)
+            if now - warned_at >= _WARNING_INTERVAL_S:
+                warned_at = now
+                _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))
+            await asyncio.sleep(_RETRY_INTERVAL_S)
     finally:
         await connections.close()
 
 
-async def _ask(
-    connections: Connections[Connection], addresses: Iterable[str]
+async def _fetch_member_lists(
+    connections: ConnectionPool[Connection], addresses: Iterable[str]
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
-    async def ask(address: str) -> node_pb2.MemberList | QuiesceError:
+    async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
             return await call_node(
-                connections.to(address).node.ListMembers,
+                connections.get_connection(address).node.ListMembers,
                 node_pb2.ListMembersRequest(),
                 address=address,
                 operation="asking for the members",
-                timeout_s=_ASK_S,
+                timeout_s=_REQUEST_TIMEOUT_S,
             )
         except QuiesceError as error:
             return error
 
-    found = await asyncio.gather(*map(ask, addresses))
-    answers = [answer for answer in found if isinstance(answer, node_pb2.MemberList)]
-    return answers, [error for error in found if isinstance(error, QuiesceError)]
+    results = await asyncio.gather(*map(fetch_member_list, addresses))
+    responses = [result for result in results if isinstance(result, node_pb2.MemberList)]
+    return responses, [error for error in results if isinstance(error, QuiesceError)]
 
 
 async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
     """Ask the leader for a vote until this node has one."""
-    said = time.monotonic()
+    warned_at = time.monotonic()
     async with AsyncClient(list(addresses)) as client:
-        while not votes(node_id, state):
+        while not is_voter(node_id, state):
             try:
                 await client.admin.promote_node(node_id)
             except QuiesceError as error:
-                if time.monotonic() - said >= _SAY_S:
-                    said = time.monotonic()
+                if time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
+                    warned_at = time.monotonic()
                     _log.warning("still waiting to become a voter", error=str(error))
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
-def votes(node_id: int, state: ReplicatedState) -> bool:
+def is_voter(node_id: int, state: ReplicatedState) -> bool:
     """Return whether a node is a voter, as far as this node knows. Any thread."""
-    held = state.membership
-    return held is not None and node_id in membership.voters(held)
+    replicated_membership = state.membership
+    return replicated_membership is not None and node_id in membership.list_voter_ids(replicated_membership)
 
 
-def _waits_for(config: NodeConfig, answers: list[node_pb2.MemberList], errors: list[QuiesceError]) -> dict[str, str]:
+def _describe_wait_reason(
+    config: NodeConfig, responses: list[node_pb2.MemberList], errors: list[QuiesceError]
+) -> dict[str, str]:
     """Return log fields that explain what the node waits for."""
-    if not answers:
+    if not responses:
         return {"until": "a member answers", "error": str(errors[0]) if errors else "none was asked"}
-    if not any(answer.leader_id for answer in answers):
+    if not any(response.leader_id for response in responses):
         return {"until": "the cluster has a leader"}
     return {"until": f"the node is added: quiesce nodes add {config.node_id}={config.advertise}"}

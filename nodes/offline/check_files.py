@@ -18,37 +18,37 @@ from google.protobuf.message import DecodeError
 
 from nodes.raft import CommittedEntry
 from nodes.raft.disk import Disk
-from nodes.raft.log import APPEND, STATE, LogState, decode_append
-from nodes.raft.recovery import Damage, RecoveredLog, Segment, read_segment, recover_log
+from nodes.raft.log import APPEND_RECORD, STATE_RECORD, LogState, decode_append
+from nodes.raft.recovery import ParsedSegment, RecoveredLog, SegmentCorruption, parse_segment, recover_log
 from nodes.store.engine import Engine
-from nodes.store.rocksdb_files import check_manifest, read_log
-from quiesce._native import RaftCore
-from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError, disk_failed
+from nodes.store.rocksdb_files import check_manifest, validate_log
+from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError, build_disk_error
 from quiesce.v1.peer_pb2 import LogEntry
+from quiesce_core._native import RaftCore
 
 # Further findings are only counted.
-MAX = 100
+MAX_FINDINGS = 100
 # Files without data: RocksDB's text log and lock, and files in which RocksDB and rocksdict describe themselves.
-NOT_DATA = re.compile(r"LOG(\.old.*)?|LOCK|IDENTITY|OPTIONS-[0-9]+(\.dbtmp)?|rocksdict-config\.json")
-_MIRROR = re.compile(r"\S*/quiesce-check-[^/\s]*/?")
-_PLACE = re.compile(r"(\S+\.(?:sst|log)|\S*MANIFEST-[0-9]+)(?: offset ([0-9]+))?")
-_EVERYTHING = 1 << 62
+NON_DATA_FILES = re.compile(r"LOG(\.old.*)?|LOCK|IDENTITY|OPTIONS-[0-9]+(\.dbtmp)?|rocksdict-config\.json")
+_MIRROR_PATH_PATTERN = re.compile(r"\S*/quiesce-check-[^/\s]*/?")
+_FILE_OFFSET_PATTERN = re.compile(r"(\S+\.(?:sst|log)|\S*MANIFEST-[0-9]+)(?: offset ([0-9]+))?")
+_UNLIMITED_BYTES = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One finding. `where` is a file or a key of the store; `byte` is the position in the file."""
+    """One finding. `location` is a file or a key of the store; `byte` is the position in the file."""
 
     # The error that the damage would cause when the node starts or reads the data.
     error: type[QuiesceError]
-    where: str
+    location: str
     detail: str
     byte: int | None = None
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         """Return the finding as text."""
-        place = self.where if self.byte is None else f"{self.where} at byte {self.byte}"
-        return f"{place}: {self.detail}"
+        location = self.location if self.byte is None else f"{self.location} at byte {self.byte}"
+        return f"{location}: {self.detail}"
 
 
 @dataclass(slots=True)
@@ -61,32 +61,32 @@ class Findings:
     # Harmless facts: leftovers of a crash, and parts that were not checked.
     notes: list[str] = field(default_factory=list)
 
-    def add(self, where: object, detail: str, byte: int | None = None, *, log: bool = False) -> None:
+    def add(self, location: object, detail: str, byte: int | None = None, *, log: bool = False) -> None:
         """Add a finding."""
         self.count += 1
         error = DamagedLog if log else DamagedStore
-        if len(self.listed) < MAX:
-            self.listed.append(Finding(error, str(where), detail, byte))
+        if len(self.listed) < MAX_FINDINGS:
+            self.listed.append(Finding(error, str(location), detail, byte))
 
-    def note(self, text: str) -> None:
+    def add_note(self, text: str) -> None:
         """Add a fact that is not damage."""
-        if len(self.notes) < MAX:
+        if len(self.notes) < MAX_FINDINGS:
             self.notes.append(text)
 
     @contextmanager
-    def collected(self, where: Path, name: Callable[[str], str] = str) -> Iterator[None]:
-        """Turn a QuiesceError that ends the block into a finding. `name` corrects the paths in its text."""
+    def collect_errors(self, location: Path, rewrite_paths: Callable[[str], str] = str) -> Iterator[None]:
+        """Turn a QuiesceError that ends the block into a finding. `rewrite_paths` corrects the paths in its text."""
         try:
             yield
         except DamagedLog as error:
             self.add(error.fields["file"], error.fields["detail"], int(error.fields["byte"]), log=True)
         except QuiesceError as error:
-            path = name(error.fields.get("path", str(where)))
-            self.add(path, name(error.fields.get("detail", str(error))))
+            path = rewrite_paths(error.fields.get("path", str(location)))
+            self.add(path, rewrite_paths(error.fields.get("detail", str(error))))
 
 
 @dataclass(slots=True)
-class ExaminedFiles:
+class TableFileStats:
     """The number and size of the tables."""
 
     tables: int = 0
@@ -94,7 +94,7 @@ class ExaminedFiles:
 
 
 @contextmanager
-def mirrored(directory: Path, *, whole: bool) -> Iterator[Engine]:
+def open_read_only_mirror(directory: Path, *, whole: bool) -> Iterator[Engine]:
     """Open a mirror of a RocksDB directory. See `Engine` for `whole`.
 
     Raises:
@@ -104,9 +104,9 @@ def mirrored(directory: Path, *, whole: bool) -> Iterator[Engine]:
         # The engine is closed before its directory is removed. Errors of the block are raised unchanged.
         with tempfile.TemporaryDirectory(prefix="quiesce-check-") as name:
             for path in directory.iterdir():
-                if path.is_file() and not NOT_DATA.fullmatch(path.name):
+                if path.is_file() and not NON_DATA_FILES.fullmatch(path.name):
                     (Path(name) / path.name).symlink_to(path.absolute())
-            engine = Engine(Path(name), read_only=True, whole=whole)
+            engine = Engine(Path(name), read_only=True, strict_wal=whole)
             # Error messages must name the real directory.
             engine.directory = directory
             try:
@@ -114,86 +114,90 @@ def mirrored(directory: Path, *, whole: bool) -> Iterator[Engine]:
             finally:
                 engine.close()
     except OSError as error:
-        raise disk_failed("mirror", directory, error) from error
+        raise build_disk_error("mirror", directory, error) from error
 
 
-def examine_files(directory: Path, findings: Findings) -> ExaminedFiles:
+def check_store_files(directory: Path, findings: Findings) -> TableFileStats:
     """Check the MANIFEST and count the tables. RocksDB checks the blocks of tables when it reads them."""
-    with findings.collected(directory):
+    with findings.collect_errors(directory):
         check_manifest(directory)
     sizes = [path.stat().st_size for path in directory.glob("*.sst")]
-    return ExaminedFiles(tables=len(sizes), bytes=sum(sizes))
+    return TableFileStats(tables=len(sizes), bytes=sum(sizes))
 
 
-def examine_wal(directory: Path, findings: Findings, *, whole: bool) -> None:
+def check_wal(directory: Path, findings: Findings, *, whole: bool) -> None:
     """Check the write-ahead log. Unless `whole` is set, a crash may have cut off its end."""
     logs = [path for path in sorted(directory.glob("*.log")) if path.stat().st_size]
-    if not logs or known_damage(findings, directory):
+    if not logs or has_manifest_damage(findings, directory):
         return
     try:
         # RocksDB's own check is fast. Search for the position of the damage only if it fails.
-        with mirrored(directory, whole=True):
+        with open_read_only_mirror(directory, whole=True):
             return
     except QuiesceError as error:
         problem = error.fields.get("detail", str(error))
-    before = findings.count
+    count_before = findings.count
     torn = False
     for path in logs:
-        data = _read(path)
-        end = read_log(data)
+        data = _read_file(path)
+        end = validate_log(data)
         if end.damage is not None:
-            findings.add(path, end.damage, end.at)
-        elif end.at < len(data) and not whole and path is logs[-1]:
+            findings.add(path, end.damage, end.offset)
+        elif end.offset < len(data) and not whole and path is logs[-1]:
             torn = True
-            findings.note(f"{path}: what follows byte {end.at} is what a crash left of the last write")
-        elif end.at < len(data):
-            findings.add(path, "it ends in the middle of a record", end.at)
-    if findings.count == before and not torn:
-        add_damage(findings, directory, problem)
+            findings.add_note(f"{path}: what follows byte {end.offset} is what a crash left of the last write")
+        elif end.offset < len(data):
+            findings.add(path, "it ends in the middle of a record", end.offset)
+    if findings.count == count_before and not torn:
+        add_rocksdb_finding(findings, directory, problem)
 
 
-def known_damage(findings: Findings, directory: Path) -> bool:
+def has_manifest_damage(findings: Findings, directory: Path) -> bool:
     """Return whether a finding already explains why RocksDB cannot open a directory."""
-    return any(one.where.startswith((f"{directory}/MANIFEST", f"{directory}/CURRENT")) for one in findings.listed)
+    return any(
+        finding.location.startswith((f"{directory}/MANIFEST", f"{directory}/CURRENT")) for finding in findings.listed
+    )
 
 
-def scan_damage(directory: Path, engine: Engine, family: str, findings: Findings, error: QuiesceError) -> None:
+def report_damaged_tables(
+    directory: Path, engine: Engine, family: str, findings: Findings, error: QuiesceError
+) -> None:
     """Report the damaged table that stopped a scan, and find other damaged tables of the same column family."""
-    add_damage(findings, directory, error.fields.get("detail", str(error)))
-    named = {finding.where for finding in findings.listed}
-    for begin, end in engine.table_ranges(family):
+    add_rocksdb_finding(findings, directory, error.fields.get("detail", str(error)))
+    reported = {finding.location for finding in findings.listed}
+    for begin, end in engine.list_table_key_ranges(family):
         try:
             for _ in engine.scan(family, begin, end + b"\x00"):
                 pass
         except (DamagedStore, DiskFailed) as other:
             detail = other.fields.get("detail", str(other))
-            where = _place(directory, detail)[0]
-            if where not in named:
-                named.add(where)
-                add_damage(findings, directory, detail)
+            location = _parse_damage_location(directory, detail)[0]
+            if location not in reported:
+                reported.add(location)
+                add_rocksdb_finding(findings, directory, detail)
 
 
-def add_damage(findings: Findings, directory: Path, detail: str) -> None:
+def add_rocksdb_finding(findings: Findings, directory: Path, detail: str) -> None:
     """Add an error message of RocksDB as a finding. The file name, if any, is taken from the text."""
-    where, byte = _place(directory, detail)
-    findings.add(where, _MIRROR.sub("", detail), byte)
+    location, byte = _parse_damage_location(directory, detail)
+    findings.add(location, _MIRROR_PATH_PATTERN.sub("", detail), byte)
 
 
-def _place(directory: Path, detail: str) -> tuple[str, int | None]:
-    found = _PLACE.search(detail)
-    if found is None:
+def _parse_damage_location(directory: Path, detail: str) -> tuple[str, int | None]:
+    match = _FILE_OFFSET_PATTERN.search(detail)
+    if match is None:
         return str(directory), None
-    return str(directory / Path(found[1]).name), int(found[2]) if found[2] else None
+    return str(directory / Path(match[1]).name), int(match[2]) if match[2] else None
 
 
-def _read(path: Path) -> bytes:
+def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise disk_failed("read", path, error) from error
+        raise build_disk_error("read", path, error) from error
 
 
-class UntouchedDisk(Disk):
+class ReadOnlyDisk(Disk):
     """Reads files, and ignores all changes. Recovery cuts off a torn end in memory only."""
 
     def make_directory(self, path: Path) -> None:
@@ -224,7 +228,7 @@ class UntouchedDisk(Disk):
 
 
 @dataclass(slots=True)
-class ExaminedLog:
+class LogCheckResult:
     """The results of a check of the log."""
 
     segments: int = 0
@@ -240,65 +244,67 @@ class ExaminedLog:
     commit: int = 0
 
 
-def examine_log(directory: Path, findings: Findings) -> tuple[ExaminedLog, RecoveredLog | None]:
+def check_raft_log(directory: Path, findings: Findings) -> tuple[LogCheckResult, RecoveredLog | None]:
     """Check a log. Return the results, and the recovered log if it is not damaged. The caller must close that log."""
-    examined, disk, before = ExaminedLog(), UntouchedDisk(), findings.count
-    with findings.collected(directory):
+    result, disk, count_before = LogCheckResult(), ReadOnlyDisk(), findings.count
+    with findings.collect_errors(directory):
         paths = disk.list(directory, ".log")
         for path in paths:
-            _examine_segment(path, disk, examined, findings, last=path is paths[-1])
+            _check_log_segment(path, disk, result, findings, last=path is paths[-1])
         for unfinished in disk.list(directory, ".new"):
-            findings.note(f"{unfinished}: a segment that was not finished; the next start removes it")
-        if findings.count == before:
-            return examined, _recovered(directory, disk, examined, findings)
-    return examined, None
+            findings.add_note(f"{unfinished}: a segment that was not finished; the next start removes it")
+        if findings.count == count_before:
+            return result, _recover_and_check_log(directory, disk, result, findings)
+    return result, None
 
 
-def _examine_segment(path: Path, disk: Disk, examined: ExaminedLog, findings: Findings, *, last: bool) -> None:
+def _check_log_segment(path: Path, disk: Disk, result: LogCheckResult, findings: Findings, *, last: bool) -> None:
     data = disk.read(path)
-    examined.segments += 1
-    examined.size += len(data)
+    result.segments += 1
+    result.size += len(data)
     try:
-        segment = read_segment(data, last=last)
-    except Damage as damage:
-        findings.add(path, damage.detail, damage.at, log=True)
+        segment = parse_segment(data, is_last=last)
+    except SegmentCorruption as damage:
+        findings.add(path, damage.detail, damage.offset, log=True)
         return
     if segment.length < len(data):
-        torn = len(data) - segment.length
-        findings.note(f"{path}: {torn} bytes from byte {segment.length} on are what a crash left of the last write")
-    _decode_records(path, segment, examined, findings)
+        torn_bytes = len(data) - segment.length
+        findings.add_note(
+            f"{path}: {torn_bytes} bytes from byte {segment.length} on are what a crash left of the last write"
+        )
+    _decode_log_records(path, segment, result, findings)
 
 
-def _decode_records(path: Path, segment: Segment, examined: ExaminedLog, findings: Findings) -> None:
+def _decode_log_records(path: Path, segment: ParsedSegment, result: LogCheckResult, findings: Findings) -> None:
     for record in segment.records:
-        examined.records += 1
+        result.records += 1
         try:
             # `recover_log` reports records of an unknown type.
-            if record.type == STATE:
+            if record.type == STATE_RECORD:
                 LogState.decode(record.payload)
-            elif record.type == APPEND:
-                examined.entries += len(decode_append(record.payload)[1])
+            elif record.type == APPEND_RECORD:
+                result.entries += len(decode_append(record.payload)[1])
         except ValueError as error:
-            findings.add(path, str(error), record.at, log=True)
+            findings.add(path, str(error), record.offset, log=True)
 
 
-def _recovered(directory: Path, disk: Disk, examined: ExaminedLog, findings: Findings) -> RecoveredLog:
+def _recover_and_check_log(directory: Path, disk: Disk, result: LogCheckResult, findings: Findings) -> RecoveredLog:
     recovered = recover_log(directory, disk=disk)
-    state, last = recovered.log.state, recovered.last
-    examined.last = last.index, last.term
-    examined.base = state.base.index, state.base.term
-    examined.term, examined.vote, examined.commit = state.hard_state
-    for entry in entries_after(recovered, state.base.index):
+    state, last = recovered.log.state, recovered.last_position
+    result.last = last.index, last.term
+    result.base = state.base.index, state.base.term
+    result.term, result.vote, result.commit = state.hard_state
+    for entry in read_entries_after(recovered, state.base.index):
         try:
-            examined.commands += len(LogEntry.FromString(entry.data).commands)
+            result.commands += len(LogEntry.FromString(entry.data).commands)
         except DecodeError as error:
             findings.add(directory, f"entry {entry.index}: {error}", log=True)
     return recovered
 
 
-def entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
+def read_entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
     """Return the entries of a log after `index`, whether they are committed or not."""
-    state, last = recovered.log.state, recovered.last
+    state, last = recovered.log.state, recovered.last_position
     if index == last.index:
         return []
     # This core only decodes entries. It never takes part in a cluster.
@@ -315,4 +321,4 @@ def entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
         max_size_per_msg=1,
         max_inflight_msgs=1,
     )
-    return [CommittedEntry(*entry) for entry in core.entries(index + 1, last.index + 1, _EVERYTHING)]
+    return [CommittedEntry(*entry) for entry in core.entries(index + 1, last.index + 1, _UNLIMITED_BYTES)]

@@ -22,15 +22,12 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from nodes.data_directory import DataDirectory, Identity, identity_of, write_identity
+from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import StoredRecords, UnfitIndex
 from nodes.worker.messages import SnapshotCounts
-from nodes.worker.walk import content_id_of
-from quiesce._native import segment_rows
-from quiesce.cli.commands.up import CLUSTER_FILE, LOCK_FILE, ClusterFile, locked, write_layout
-from quiesce.durable_files import sync_directory, sync_path
+from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import (
     DamagedObject,
     DamagedStore,
@@ -40,33 +37,43 @@ from quiesce.errors import (
     InvalidRequest,
     QuiesceError,
     UnknownRecordCluster,
-    disk_failed,
+    build_disk_error,
 )
 from quiesce.records import create
-from quiesce.repository import Repository, SegmentReader, open_repository, storage
-from quiesce.repository.reader import check_table
-from quiesce.repository.removal import held
-from quiesce.schema_changes import change_schema, new_database
-from quiesce.snapshot import (
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
+from quiesce_core._native import segment_rows
+from quiesce_core.base.durable_files import sync_directory, sync_path
+from quiesce_core.repository import Repository, SegmentReader, open_repository, storage
+from quiesce_core.repository.reader import read_checked_table
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.schema.system import (
+    POLICY,
+    POLICY_KEY,
+    PROTECTION,
+    PROTECTION_KEY,
+    SYSTEM,
+    build_document_class_changes,
+)
+from quiesce_core.snapshot import (
     DATABASE_PAGE,
     MalformedObject,
     Manifest,
     PageTable,
     SegmentRow,
-    content_id,
-    database_segments,
-    digest,
+    compute_digest,
+    compute_table_content_id,
+    encode_database_segments,
 )
-from quiesce.snapshot.history import Lineage, new_cluster_id
-from quiesce.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, allocation_of
-from quiesce.system import POLICY, POLICY_KEY, PROTECTION, PROTECTION_KEY, SYSTEM, document_class
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
+from quiesce_core.snapshot.history import Lineage, generate_cluster_id
+from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, get_id_allocation
+from quiesce_tools.cli.commands.up import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
 
 _log = structlog.get_logger("restore")
 # Exists until the cluster file is written. While it exists, the node directories beside it are incomplete.
-_UNFINISHED = "restore.unfinished"
-_HARMLESS = frozenset(("lost+found", LOCK_FILE))
+_UNFINISHED_MARKER = "restore.unfinished"
+_IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +88,7 @@ class RestoreReport:
     bytes_read: int
 
 
-def restore_into(
+def restore_node(
     data_directory: Path,
     repository: Repository | str | Path,
     snapshot_id: str,
@@ -108,28 +115,30 @@ def restore_into(
         DatabaseNotRestored, DamagedStore: the restored store differs from the snapshot.
         DiskFailed: the node's disk reported an error.
     """
-    opened = repository if isinstance(repository, Repository) else open_repository(repository)
-    manifest = opened.find(snapshot_id)
-    lineage = Lineage.of(manifest).successor(cluster_id, manifest.log_position.index, cluster_name)
+    opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
+    manifest = opened_repository.find_snapshot(snapshot_id)
+    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, manifest.log_position.index, cluster_name)
     data = DataDirectory(data_directory)
     try:
         data_directory.mkdir(parents=True, exist_ok=True)
-        data.begin()
+        data.begin_initialization()
         try:
-            with held(opened, manifest.snapshot_id, f"node {node_id} loads it", unprotected=_unprotected):
-                report = load_store(data, opened, manifest, node_id, progress, exclusions)
-            become_member(data, manifest, Identity.of(node_id, lineage, members, members))
+            with pin_while_reading(
+                opened_repository, manifest.snapshot_id, f"node {node_id} loads it", on_pin_failure=_warn_unpinned
+            ):
+                report = load_store(data, opened_repository, manifest, node_id, progress, exclusions)
+            write_log_and_identity(data, manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
             # Leave the directory empty, without the marker of an unfinished attempt.
-            data.begin()
-            data.finished()
+            data.begin_initialization()
+            data.finish_initialization()
             raise
     except OSError as error:
-        raise disk_failed("restore", data_directory, error) from error
+        raise build_disk_error("restore", data_directory, error) from error
     return report
 
 
-def _unprotected(error: QuiesceError) -> None:
+def _warn_unpinned(error: QuiesceError) -> None:
     _log.warning("the snapshot is read without a pin", error=error.message())
 
 
@@ -143,7 +152,7 @@ def load_store(
 ) -> RestoreReport:
     """Build the store in a new directory, read it back, and compare its content id.
 
-    Raises what `restore_into` raises.
+    Raises what `restore_node` raises.
     """
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
     load = SnapshotLoad(repository, manifest, progress, exclusions)
@@ -155,10 +164,10 @@ def load_store(
             # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
             used_ids = {database.id for database in manifest.databases}
             load_system_database(loader, manifest, min(set(range(1, len(used_ids) + 2)) - used_ids))
-        load.indexed(0)
-        entries = loader.finish(index, term, load.indexed, load.key_owners)
+        load.report_index_progress(0)
+        entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
         # The report is about the snapshot's databases. Each document of `system` has one entry.
-        load.indexed(entries - len(manifest.policies or ()) - len(manifest.repositories or ()))
+        load.report_index_progress(entries - len(manifest.policies or ()) - len(manifest.repositories or ()))
     except BaseException as error:
         # RocksDB releases its files only after the last reference to the loader. The frames of the traceback hold such
         # references.
@@ -172,32 +181,40 @@ def load_store(
         raise
     # Read the store in the same way as for a backup.
     with CheckpointReader(loader.directory) as reader:
-        found, expected = content_id_of(reader, load.checked), load.expected_content_id()
-        if found != expected:
-            different = [
+        actual_id, expected_id = (
+            compute_store_content_id(reader, load.report_check_progress),
+            load.compute_expected_content_id(),
+        )
+        if actual_id != expected_id:
+            mismatched_databases = [
                 database.name
-                for database in reader.databases()
-                if content_id_of(reader, load.checked, (database.name,)) != load.expected_content_id(database.name)
+                for database in reader.list_databases()
+                if compute_store_content_id(reader, load.report_check_progress, (database.name,))
+                != load.compute_expected_content_id(database.name)
             ]
-            detail = f"its content id is {found}, the snapshot's is {expected}"
-            if not different:
+            detail = f"its content id is {actual_id}, the snapshot's is {expected_id}"
+            if not mismatched_databases:
                 raise DamagedStore(path=data.store, detail=detail)
             raise DatabaseNotRestored(
-                databases=", ".join(different), detail=detail, option=_exclusion_option(different)
+                databases=", ".join(mismatched_databases),
+                detail=detail,
+                option=_format_exclusion_options(mismatched_databases),
             )
     load.progress.done = True
     if progress is not None:
         progress(load.progress)
-    done = load.progress
-    return RestoreReport(manifest, index, term, done.records, done.index_entries, done.bytes_read)
+    final_progress = load.progress
+    return RestoreReport(
+        manifest, index, term, final_progress.records, final_progress.index_entries, final_progress.bytes_read
+    )
 
 
-def _exclusion_option(databases: Sequence[str]) -> str:
+def _format_exclusion_options(databases: Sequence[str]) -> str:
     """Return the options of `quiesce restore` that leave out these databases, quoted for a shell."""
     return shlex.join(word for name in databases for word in ("--without-database", name))
 
 
-def become_member(data: DataDirectory, manifest: Manifest, identity: Identity) -> None:
+def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: NodeIdentity) -> None:
     """Create the log of a restored node, and write its identity last. Before that, no daemon accepts the directory."""
     initialise_log(
         data.raft,
@@ -206,7 +223,7 @@ def become_member(data: DataDirectory, manifest: Manifest, identity: Identity) -
         voters=list(identity.members),
     )
     write_identity(data.path, identity)
-    data.finished()
+    data.finish_initialization()
 
 
 class SnapshotLoad:
@@ -226,7 +243,7 @@ class SnapshotLoad:
     ) -> None:
         self._repository = repository
         self._manifest = manifest
-        self._table = check_table(repository, manifest)
+        self._table = read_checked_table(repository, manifest)
         self._exclusions = exclusions = exclusions or RestoreExclusions()
         names = [database.name for database in self._table.databases]
         for name in (*exclusions.databases, *(index.partition("/")[0] for index in exclusions.indexes)):
@@ -243,7 +260,7 @@ class SnapshotLoad:
         self._owner_rows: dict[tuple[int, int], list[SegmentRow]] = {}
         # A database that is left out may share a damaged pack with the others.
         self._reader = SegmentReader(repository, manifest, self._table, whole_packs=not exclusions.databases)
-        self._tell = progress
+        self._on_progress = progress
         self.progress = RestoreProgress(
             step=RestoreStep.RESTORE_STEP_LOAD, pages_total=sum(map(len, self._rows.values())), exclusions=exclusions
         )
@@ -259,60 +276,62 @@ class SnapshotLoad:
             try:
                 self._load_database(loader, number)
             except DamagedObject as damage:
-                raise self._with_remedy(damage, number) from damage
+                raise self._add_exclusion_hint(damage, number) from damage
         if self.progress.pages_done != self.progress.pages_total:
             loaded = f"{self.progress.pages_done} of {self.progress.pages_total}"
             raise AssertionError(f"the loader took {loaded} segments")
 
-    def key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
+    def read_key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owner pages of an index. Raises DamagedObject."""
         for row in self._owner_rows.get((database_id, index_id), ()):
             try:
                 yield self._reader.read_key_owners(row)
             except DamagedObject as damage:
-                raise self._with_remedy(damage, row.database) from damage
+                raise self._add_exclusion_hint(damage, row.database) from damage
 
-    def expected_content_id(self, name: str | None = None) -> str:
+    def compute_expected_content_id(self, name: str | None = None) -> str:
         """Return the content id that the loaded databases, or one of them, must have.
 
-        Without exclusions it is that of the manifest, which `check_table` has compared with the same rows.
+        Without exclusions it is that of the manifest, which `read_checked_table` has compared with the same rows.
         """
         databases = self._table.databases
         rows = [row for number, rows in self._rows.items() if name in (None, databases[number].name) for row in rows]
-        return content_id(PageTable(databases, [], rows))
+        return compute_table_content_id(PageTable(databases, [], rows))
 
-    def indexed(self, entries: int) -> None:
+    def report_index_progress(self, entry_count: int) -> None:
         """Report how many index entries were built."""
-        self.progress.step, self.progress.index_entries = RestoreStep.RESTORE_STEP_INDEX, entries
-        if self._tell is not None:
-            self._tell(self.progress)
+        self.progress.step, self.progress.index_entries = RestoreStep.RESTORE_STEP_INDEX, entry_count
+        if self._on_progress is not None:
+            self._on_progress(self.progress)
 
-    def checked(self, counts: SnapshotCounts) -> None:
+    def report_check_progress(self, counts: SnapshotCounts) -> None:
         """Report how many records were read back."""
         self.progress.step, self.progress.records_checked = RestoreStep.RESTORE_STEP_CHECK, counts.records
-        if self._tell is not None:
-            self._tell(self.progress)
+        if self._on_progress is not None:
+            self._on_progress(self.progress)
 
-    def _load_database(self, loader: RecordLoader, number: int) -> None:
-        rows = self._rows[number]
-        database = self._reader.read_database(number)
-        database.id = self._table.databases[number].id
-        self._exclude_indexes(database, number)
+    def _load_database(self, loader: RecordLoader, database_number: int) -> None:
+        rows = self._rows[database_number]
+        database = self._reader.read_database(database_number)
+        database.id = self._table.databases[database_number].id
+        self._exclude_indexes(database, database_number)
         database_id = loader.add_database(database)
         for row in rows:
             if row.cluster == DATABASE_PAGE and row.page:
                 self._owner_rows.setdefault((database_id, row.page >> OWNER_PAGE_BITS), []).append(row)
-        for cluster, of_cluster in groupby(rows, key=lambda row: row.cluster):
+        for cluster, cluster_rows in groupby(rows, key=lambda row: row.cluster):
             if cluster == DATABASE_PAGE:
-                self._done(sum(1 for _ in of_cluster))
+                self._report_loaded_segments(sum(1 for _ in cluster_rows))
                 continue
             try:
-                loader.load_records(database_id, cluster, self._records(database_id, of_cluster))
+                loader.load_records(database_id, cluster, self._read_records(database_id, cluster_rows))
             except UnknownRecordCluster as error:
                 detail = f"it has records in record cluster {cluster}, which database {database.name} lacks"
-                raise self._repository.damaged(storage.table(self._manifest.table.digest), detail) from error
+                raise self._repository.build_damage_error(
+                    storage.format_table_name(self._manifest.table.digest), detail
+                ) from error
 
-    def _exclude_indexes(self, database: Database, number: int) -> None:
+    def _exclude_indexes(self, database: Database, database_number: int) -> None:
         """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
         prefix = f"{database.name}/"
         names = {name.removeprefix(prefix) for name in self._exclusions.indexes if name.startswith(prefix)}
@@ -321,38 +340,38 @@ class SnapshotLoad:
         if unknown := names - {index.name for index in database.indexes}:
             detail = f"snapshot {self._manifest.snapshot_id} has no index `{prefix}{min(unknown)}` to leave out"
             raise InvalidRequest(detail=detail)
-        allocation = allocation_of(database)
+        allocation = get_id_allocation(database)
         database.allocation.next_cluster = allocation.next_cluster
         database.allocation.next_index = allocation.next_index
         for index in [index for index in database.indexes if index.name in names]:
             database.indexes.remove(index)
         index_ids = {index.id for index in database.indexes}
         definition_rows = [
-            SegmentRow(number, DATABASE_PAGE, 0, segment, digest(raw), 0, 0, 0, 0, 0, 0)
-            for segment, (raw, _) in enumerate(database_segments(database))
+            SegmentRow(database_number, DATABASE_PAGE, 0, segment, compute_digest(raw), 0, 0, 0, 0, 0, 0)
+            for segment, (raw, _) in enumerate(encode_database_segments(database))
         ]
-        self._rows[number] = definition_rows + [
+        self._rows[database_number] = definition_rows + [
             row
-            for row in self._rows[number]
+            for row in self._rows[database_number]
             if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in index_ids
         ]
 
-    def _with_remedy(self, damage: DamagedObject, number: int) -> DamagedObject:
+    def _add_exclusion_hint(self, damage: DamagedObject, database_number: int) -> DamagedObject:
         """Return an error from the load of a database, with the option that leaves out the affected databases."""
-        affected = {number}
+        affected = {database_number}
         for pack, pack_digest in enumerate(self._table.packs):
-            name = self._repository.objects.stored_name(storage.pack(pack_digest.hex()))
+            name = self._repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
             if name == damage.fields["object"]:
                 # A pack is checked as a whole, so its damaged segments may belong to other databases.
-                affected = self._damaged_databases(pack) or affected
-        names = [self._table.databases[number].name for number in sorted(affected)]
+                affected = self._find_damaged_databases(pack) or affected
+        names = [self._table.databases[database_number].name for database_number in sorted(affected)]
         detail = (
             f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
-            f"Add `{_exclusion_option(names)}` to restore the other databases"
+            f"Add `{_format_exclusion_options(names)}` to restore the other databases"
         )
         return DamagedObject(**{**damage.fields, "detail": detail})
 
-    def _damaged_databases(self, pack: int) -> set[int]:
+    def _find_damaged_databases(self, pack: int) -> set[int]:
         """Return the numbers of the databases that have a damaged segment in a pack."""
         reader = SegmentReader(self._repository, self._manifest, self._table, whole_packs=False)
         damaged: set[int] = set()
@@ -364,27 +383,27 @@ class SnapshotLoad:
                     damaged.add(row.database)
         return damaged
 
-    def _records(self, database_id: int, rows: Iterable[SegmentRow]) -> Iterator[StoredRecords]:
-        last = b""
+    def _read_records(self, database_id: int, rows: Iterable[SegmentRow]) -> Iterator[StoredRecords]:
+        last_key = b""
         for row in rows:
             segment = self._reader.read(row)
             try:
                 records = segment_rows(keys.CLUSTER.pack(database_id, row.cluster), row.page, segment)
-                if records[0][0] <= last:
+                if records[0][0] <= last_key:
                     raise MalformedObject("its records belong before those of an earlier segment")
             except ValueError as error:
-                pack = storage.pack(self._table.packs[row.pack].hex())
-                raise self._repository.damaged(pack, f"at byte {row.offset}: {error}") from error
-            last = records[-1][0]
+                pack = storage.format_pack_name(self._table.packs[row.pack].hex())
+                raise self._repository.build_damage_error(pack, f"at byte {row.offset}: {error}") from error
+            last_key = records[-1][0]
             yield records
             self.progress.records += len(records)
-            self._done(1)
+            self._report_loaded_segments(1)
 
-    def _done(self, segments: int) -> None:
-        self.progress.pages_done += segments
+    def _report_loaded_segments(self, segment_count: int) -> None:
+        self.progress.pages_done += segment_count
         self.progress.bytes_read = self._reader.bytes_read
-        if self._tell is not None:
-            self._tell(self.progress)
+        if self._on_progress is not None:
+            self._on_progress(self.progress)
 
 
 class RecordLoader(Protocol):
@@ -411,16 +430,21 @@ def load_system_database(loader: StoreLoader, manifest: Manifest, database_id: i
     classes: list[tuple[str, str, Sequence[msgspec.Struct]]] = [(POLICY, POLICY_KEY, manifest.policies or [])]
     if manifest.repositories:
         classes.append((PROTECTION, PROTECTION_KEY, manifest.repositories))
-    made = new_database(SYSTEM, database_id, importing=False)
-    changes = [change for name, key, _ in classes for change in document_class(name, key)]
-    database = change_schema(made.message, changes, next_cluster=made.next_cluster, next_index=made.next_index).message
+    initial = build_new_database(SYSTEM, database_id, importing=False)
+    changes = [change for name, key, _ in classes for change in build_document_class_changes(name, key)]
+    database = change_schema(
+        initial.message, changes, next_cluster=initial.next_cluster, next_index=initial.next_index
+    ).message
     loader.add_database(database)
     for name, _, values in classes:
-        [cluster] = next(one.cluster_ids for one in database.classes if one.name == name)
+        [cluster] = next(definition.cluster_ids for definition in database.classes if definition.name == name)
         documents = [create(msgspec.structs.asdict(value), class_name=name).create for value in values]
         records = [
-            (keys.RECORD.pack(database_id, cluster, position), keys.RECORD_HEADER.pack(1, one.kind) + one.body)
-            for position, one in enumerate(documents)
+            (
+                keys.RECORD.pack(database_id, cluster, position),
+                keys.RECORD_HEADER.pack(1, document.kind) + document.body,
+            )
+            for position, document in enumerate(documents)
         ]
         loader.load_records(database_id, cluster, [records] if records else [])
 
@@ -429,7 +453,7 @@ def restore_cluster(
     directory: Path,
     repository: Repository,
     snapshot_id: str,
-    new_cluster: ClusterFile,
+    new_cluster: ClusterLayout,
     progress: Callable[[RestoreProgress], None] | None = None,
     *,
     exclusions: RestoreExclusions | None = None,
@@ -442,22 +466,22 @@ def restore_cluster(
     Raises:
         DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.
         DirectoryInUse: another process restores into the directory, or runs the cluster in it.
-        All errors of `nodes.restore.restore_into`. After any error the restored files are removed.
+        All errors of `nodes.restore.restore_node`. After any error the restored files are removed.
     """
     existed = directory.exists()
-    with locked(directory):
-        _begin(directory)
+    with lock_cluster_directory(directory):
+        _prepare_directory(directory)
         try:
             report = _restore_nodes(directory, repository, snapshot_id, new_cluster, progress, exclusions)
             write_layout(directory, new_cluster)
-            (directory / _UNFINISHED).unlink()
+            (directory / _UNFINISHED_MARKER).unlink()
             sync_directory(directory)
         except BaseException as error:
-            _remove_begun(directory)
+            _remove_unfinished_restore(directory)
             if not existed:
                 shutil.rmtree(directory)
             if isinstance(error, OSError):
-                raise disk_failed("restore", directory, error) from error
+                raise build_disk_error("restore", directory, error) from error
             raise
     return report
 
@@ -466,66 +490,66 @@ def _restore_nodes(
     directory: Path,
     repository: Repository,
     snapshot_id: str,
-    new_cluster: ClusterFile,
+    new_cluster: ClusterLayout,
     progress: Callable[[RestoreProgress], None] | None,
     exclusions: RestoreExclusions | None,
 ) -> RestoreReport:
     members, (first, *others) = new_cluster.members, sorted(new_cluster.members)
-    loaded = DataDirectory(directory / f"node-{first}")
-    report = restore_into(
-        loaded.path,
+    first_node_data = DataDirectory(directory / f"node-{first}")
+    report = restore_node(
+        first_node_data.path,
         repository,
         snapshot_id,
         first,
-        new_cluster_id(),
+        generate_cluster_id(),
         members,
         progress,
         exclusions=exclusions,
         cluster_name=new_cluster.cluster_name,
     )
-    identity = identity_of(loaded.path)
-    tell = progress or (lambda _: None)
-    tell(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
+    identity = require_identity(first_node_data.path)
+    report_progress = progress or (lambda _: None)
+    report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
     for node_id in others:
         data = DataDirectory(directory / f"node-{node_id}")
         data.path.mkdir()
-        data.begin()
-        copy_durably(loaded.store, data.store)
-        become_member(data, report.manifest, replace(identity, node_id=node_id))
-        tell(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=node_id))
+        data.begin_initialization()
+        copy_directory_durably(first_node_data.store, data.store)
+        write_log_and_identity(data, report.manifest, replace(identity, node_id=node_id))
+        report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=node_id))
     return report
 
 
-def _begin(directory: Path) -> None:
-    names = {entry.name for entry in directory.iterdir()} - _HARMLESS
+def _prepare_directory(directory: Path) -> None:
+    names = {entry.name for entry in directory.iterdir()} - _IGNORED_FILES
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
-    if names and (_UNFINISHED not in names or CLUSTER_FILE in names):
+    if names and (_UNFINISHED_MARKER not in names or CLUSTER_FILE in names):
         raise DirectoryNotEmpty(path=directory)
-    (directory / _UNFINISHED).touch()
+    (directory / _UNFINISHED_MARKER).touch()
     sync_directory(directory)
-    _remove_nodes(directory)
+    _remove_node_directories(directory)
 
 
-def _remove_begun(directory: Path) -> None:
+def _remove_unfinished_restore(directory: Path) -> None:
     # Remove the cluster file first. With the marker and without that file, the next restore removes the rest.
     (directory / CLUSTER_FILE).unlink(missing_ok=True)
-    _remove_nodes(directory)
-    (directory / _UNFINISHED).unlink(missing_ok=True)
+    _remove_node_directories(directory)
+    (directory / _UNFINISHED_MARKER).unlink(missing_ok=True)
     sync_directory(directory)
 
 
-def _remove_nodes(directory: Path) -> None:
-    for begun in directory.glob("node-*"):
-        shutil.rmtree(begun)
+def _remove_node_directories(directory: Path) -> None:
+    for node_directory in directory.glob("node-*"):
+        shutil.rmtree(node_directory)
 
 
-def copy_durably(source: Path, target: Path) -> None:
+def copy_directory_durably(source: Path, target: Path) -> None:
     """Copy a directory and write the copy to the disk. Raises OSError."""
     for directory, _, files in os.walk(source):
-        there = target / Path(directory).relative_to(source)
-        there.mkdir()
+        target_directory = target / Path(directory).relative_to(source)
+        target_directory.mkdir()
         for name in files:
-            shutil.copyfile(Path(directory) / name, there / name)
-            sync_path(there / name)
-        sync_directory(there)
+            shutil.copyfile(Path(directory) / name, target_directory / name)
+            sync_path(target_directory / name)
+        sync_directory(target_directory)
     sync_directory(target.parent)

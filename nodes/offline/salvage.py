@@ -16,48 +16,48 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from nodes.data_directory import DataDirectory, Identity, identity_of, write_identity
-from nodes.offline.check_files import UntouchedDisk, entries_after
+from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
+from nodes.offline.check_files import ReadOnlyDisk, read_entries_after
 from nodes.raft import INDEX_STEP, CommittedEntry, initialise_log
 from nodes.raft.log import LogPosition
-from nodes.raft.recovery import RecoveredLog, fit_to_store, recover_log
+from nodes.raft.recovery import RecoveredLog, align_log_with_store, recover_log
 from nodes.state import ReplicatedState
 from nodes.store import CheckpointReader
 from nodes.store.engine import FAMILIES
-from nodes.store.keys import after
-from nodes.store.store import Store, directory_in_use
-from quiesce import durable_files
-from quiesce.addresses import client_address
+from nodes.store.keys import get_prefix_end
+from nodes.store.store import Store, find_current_directory
+from quiesce.addresses import to_client_address
 from quiesce.client.calls import CLUSTER_KEY
-from quiesce.client.connections import call
-from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, disk_failed
+from quiesce.client.connections import call_unary
+from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, build_disk_error
 from quiesce.rpc import open_channel
-from quiesce.snapshot.history import new_cluster_id
 from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce.v1.peer_pb2 import LogEntry, Membership
+from quiesce_core.base import durable_files
+from quiesce_core.snapshot.history import generate_cluster_id
 
-_TABLE = ".sst"
+_TABLE_SUFFIX = ".sst"
 # RocksDB's lock and its text log.
-_LEFT_OUT = ("LOCK", "LOG")
-_BATCH = 1_000
+_SKIPPED_FILES = ("LOCK", "LOG")
+_BATCH_ENTRIES = 1_000
 _REPORT_EVERY = 10_000
 # The state is applied under an id that no node has. So a lease in the log is never on this node, and creates no
 # checkpoint.
-_NOBODY = 0
-_ASK_S = 2.0
+_UNUSED_NODE_ID = 0
+_STATUS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class SalvageReport:
     """The new cluster, and the log position at which its log begins."""
 
-    identity: Identity
+    identity: NodeIdentity
     index: int
     term: int
 
 
-def salvage(
+def salvage_node(
     survivor: Survivor,
     target: Path,
     *,
@@ -81,59 +81,59 @@ def salvage(
         DamagedStore: the survivor's store cannot be read completely.
         DiskFailed: the disk reported an error.
     """
-    lineage = survivor.identity.lineage.successor(new_cluster_id(), survivor.last.index, cluster_name)
-    identity = Identity.of(node_id, lineage, {node_id: address})
+    lineage = survivor.identity.lineage.derive_successor(generate_cluster_id(), survivor.last.index, cluster_name)
+    identity = NodeIdentity.from_lineage(node_id, lineage, {node_id: address})
     index, term = survivor.last.index + INDEX_STEP, survivor.term + 1
     data = DataDirectory(target)
     try:
         target.mkdir(parents=True, exist_ok=True)
-        data.begin()
+        data.begin_initialization()
     except OSError as error:
-        raise disk_failed("salvage", target, error) from error
+        raise build_disk_error("salvage", target, error) from error
     try:
         if survivor.store is not None:
-            take_over(survivor.store, data.store / "store-1")
-        sole = Membership(nodes=[Membership.Node(node_id=node_id, address=address)])
-        _bring_forward(data, survivor, index, term, sole)
-        _read_back(data, progress)
+            clone_store_directory(survivor.store, data.store / "store-1")
+        members = Membership(nodes=[Membership.Node(node_id=node_id, address=address)])
+        _replay_log(data, survivor, index, term, members)
+        _verify_store_readable(data, progress)
         initialise_log(data.raft, index=index, term=term, voters=[node_id])
         write_identity(data.path, identity)
-        data.finished()
+        data.finish_initialization()
     except BaseException as error:
         # RocksDB releases its files only after the last reference to an iterator. The frames of the traceback hold such
         # references.
         traceback.clear_frames(error.__traceback__)
-        data.begin()
-        data.finished()
+        data.begin_initialization()
+        data.finish_initialization()
         if isinstance(error, OSError):
-            raise disk_failed("salvage", target, error) from error
+            raise build_disk_error("salvage", target, error) from error
         raise
     return SalvageReport(identity, index, term)
 
 
-def _bring_forward(data: DataDirectory, survivor: Survivor, index: int, term: int, members: Membership) -> None:
-    state = ReplicatedState(data.path, _NOBODY)
+def _replay_log(data: DataDirectory, survivor: Survivor, index: int, term: int, members: Membership) -> None:
+    state = ReplicatedState(data.path, _UNUSED_NODE_ID)
     try:
-        for first in range(0, len(survivor.entries), _BATCH):
-            state.apply(survivor.entries[first : first + _BATCH])
+        for first in range(0, len(survivor.entries), _BATCH_ENTRIES):
+            state.apply(survivor.entries[first : first + _BATCH_ENTRIES])
         state.start_new_cluster(index, term, members)
     finally:
         state.close()
 
 
-def _read_back(data: DataDirectory, progress: Callable[[int], None]) -> None:
+def _verify_store_readable(data: DataDirectory, progress: Callable[[int], None]) -> None:
     """Read every block once. Damage must be found now, while another survivor or a backup may still exist."""
     store = Store(data.store)
-    seen = 0
+    key_count = 0
     try:
         for family in FAMILIES:
-            for _ in store.engine.scan(family, b"", after(b"")):
-                seen += 1
-                if seen % _REPORT_EVERY == 0:
-                    progress(seen)
+            for _ in store.engine.scan(family, b"", get_prefix_end(b"")):
+                key_count += 1
+                if key_count % _REPORT_EVERY == 0:
+                    progress(key_count)
     finally:
         store.close()
-    progress(seen)
+    progress(key_count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,7 @@ class Survivor:
     entries up to `committed`. For later entries this is unknown. `term` is the highest term that the node took part in.
     """
 
-    identity: Identity
+    identity: NodeIdentity
     # Addresses by node id, including this node, as its store knows them. Removed nodes are not included.
     members: Mapping[int, str]
     # The directory with RocksDB's files. None: no entry was ever applied.
@@ -159,7 +159,7 @@ class Survivor:
     diverged: bool
 
     @property
-    def others(self) -> Mapping[int, str]:
+    def peer_addresses(self) -> Mapping[int, str]:
         """The addresses of the other members."""
         return {node: address for node, address in self.members.items() if node != self.identity.node_id}
 
@@ -183,50 +183,50 @@ def read_survivor(directory: Path) -> Survivor:
         DamagedLog, DamagedStore: it is damaged. A start of the node would fail with the same error.
         DiskFailed: it cannot be read.
     """
-    identity = identity_of(directory)
+    identity = require_identity(directory)
     data = DataDirectory(directory)
-    store = directory_in_use(data.store)
-    stored, members, diverged = (0, 0), dict(identity.members), False
+    store = find_current_directory(data.store)
+    stored_position, members, diverged = (0, 0), dict(identity.members), False
     if store is not None and store.exists():
         # If a crash has cut off the end of the store's write-ahead log, the Raft log still has those entries.
-        with CheckpointReader(store, whole=False) as reader:
-            stored, diverged = reader.applied, reader.has_diverged(identity.node_id)
+        with CheckpointReader(store, strict_wal=False) as reader:
+            stored_position, diverged = reader.applied, reader.has_diverged(identity.node_id)
             if reader.membership is not None:
                 members = {node.node_id: node.address for node in reader.membership.nodes}
     else:
         store = None
-    recovered = recover_log(data.raft, disk=UntouchedDisk())
+    recovered = recover_log(data.raft, disk=ReadOnlyDisk())
     try:
-        applied = fit_to_store(recovered, stored, str(data.store))
-        hard = recovered.log.state.hard_state
-        entries = _entries(recovered, applied, data.raft)
+        applied = align_log_with_store(recovered, stored_position, str(data.store))
+        hard_state = recovered.log.state.hard_state
+        entries = _read_unapplied_entries(recovered, applied, data.raft)
     finally:
         recovered.log.close()
     return Survivor(
         identity=identity,
         members=members,
         store=store,
-        last=recovered.last,
-        committed=max(hard.commit, applied),
+        last=recovered.last_position,
+        committed=max(hard_state.commit, applied),
         applied=applied,
-        term=max(hard.term, recovered.last.term),
+        term=max(hard_state.term, recovered.last_position.term),
         entries=entries,
         diverged=diverged,
     )
 
 
-def _entries(recovered: RecoveredLog, applied: int, raft: Path) -> list[CommittedEntry]:
+def _read_unapplied_entries(recovered: RecoveredLog, applied_index: int, raft_directory: Path) -> list[CommittedEntry]:
     """Return the entries that the state machine has not applied, committed or not."""
-    found = entries_after(recovered, applied)
-    for entry in found:
+    entries = read_entries_after(recovered, applied_index)
+    for entry in entries:
         try:
             LogEntry.FromString(entry.data)
         except DecodeError as error:
-            raise DamagedLog(file=raft, byte=0, detail=f"entry {entry.index}: {error}") from error
-    return found
+            raise DamagedLog(file=raft_directory, byte=0, detail=f"entry {entry.index}: {error}") from error
+    return entries
 
 
-def take_over(source: Path, target: Path) -> None:
+def clone_store_directory(source: Path, target: Path) -> None:
     """Create `target` as a RocksDB directory with the same contents as `source`, and write it to the disk.
 
     Tables are hard links if the file system supports them. RocksDB never changes a table, so neither directory can
@@ -238,16 +238,16 @@ def take_over(source: Path, target: Path) -> None:
     try:
         target.mkdir(parents=True)
         for path in sorted(source.iterdir()):
-            if not path.name.startswith(_LEFT_OUT):
-                _take(path, target / path.name)
+            if not path.name.startswith(_SKIPPED_FILES):
+                _link_or_copy_file(path, target / path.name)
     except OSError as error:
-        raise disk_failed("copy", source, error) from error
+        raise build_disk_error("copy", source, error) from error
     durable_files.sync_tree(target)
     durable_files.sync_directory(target.parent)
 
 
-def _take(path: Path, target: Path) -> None:
-    if path.suffix == _TABLE:
+def _link_or_copy_file(path: Path, target: Path) -> None:
+    if path.suffix == _TABLE_SUFFIX:
         try:
             os.link(path, target)
             return
@@ -257,34 +257,36 @@ def _take(path: Path, target: Path) -> None:
     shutil.copyfile(path, target)
 
 
-def ask_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
+def probe_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
     """Return the status of each member, or the error that it failed with.
 
     Raises:
         ClusterAlive: a member has a leader.
     """
-    answers = asyncio.run(_ask_all(cluster_id, members))
-    for node_id, answer in answers.items():
-        if isinstance(answer, NodeStatus) and answer.cluster_id == cluster_id and answer.leader_id:
-            address, leader = client_address(members[node_id]), answer.leader_id
+    statuses = asyncio.run(_fetch_all_statuses(cluster_id, members))
+    for node_id, status in statuses.items():
+        if isinstance(status, NodeStatus) and status.cluster_id == cluster_id and status.leader_id:
+            address, leader = to_client_address(members[node_id]), status.leader_id
             raise ClusterAlive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
-    return answers
+    return statuses
 
 
-async def _ask_all(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
-    answers = await asyncio.gather(*(_ask(cluster_id, client_address(address)) for address in members.values()))
-    return dict(zip(members, answers, strict=True))
+async def _fetch_all_statuses(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeStatus | QuiesceError]:
+    statuses = await asyncio.gather(
+        *(_fetch_status(cluster_id, to_client_address(address)) for address in members.values())
+    )
+    return dict(zip(members, statuses, strict=True))
 
 
-async def _ask(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
+async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
     async with open_channel(address) as channel:
         try:
-            return await call(
+            return await call_unary(
                 NodeStub(channel).GetStatus,
                 GetStatusRequest(),
                 address=address,
                 operation="asking whether it runs",
-                timeout_s=_ASK_S,
+                timeout_s=_STATUS_TIMEOUT_S,
                 metadata=((CLUSTER_KEY, cluster_id),),
             )
         except QuiesceError as error:

@@ -6,7 +6,7 @@ package must never promise anything to a client or to another node before it is 
 command means.
 """
 
-from nodes.raft.applier import CheckpointMade, CommittedEntry, StateMachine
+from nodes.raft.applier import CheckpointMetadata, CommittedEntry, StateMachine
 from nodes.raft.consensus import Consensus
 from nodes.raft.disk import Disk
 from nodes.raft.log import INDEX_STEP, INITIAL_INDEX, INITIAL_TERM, initialise_log
@@ -17,7 +17,7 @@ __all__ = [
     "INDEX_STEP",
     "INITIAL_INDEX",
     "INITIAL_TERM",
-    "CheckpointMade",
+    "CheckpointMetadata",
     "CommittedEntry",
     "Consensus",
     "ConsensusOptions",

@@ -31,7 +31,7 @@ class CommittedEntry(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointMade:
+class CheckpointMetadata:
     """The log position of a checkpoint, and the membership there. None: no membership is replicated yet."""
 
     index: int
@@ -40,7 +40,7 @@ class CheckpointMade:
 
 
 class StateMachine(Protocol):
-    """The replicated state. All methods except `checkpoint` are called on the applier's thread."""
+    """The replicated state. All methods except `create_checkpoint` are called on the applier's thread."""
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -59,15 +59,15 @@ class StateMachine(Protocol):
         """Apply entries in order. Return (proposal_id, outcome) for each of their commands, in order."""
         ...
 
-    def checkpoint(self, directory: Path) -> CheckpointMade:
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         """Write the whole state to `directory`, which must not exist, and return its log position. Any thread."""
         ...
 
-    def install(self, directory: Path) -> None:
+    def install_checkpoint(self, directory: Path) -> None:
         """Replace the whole state with a checkpoint. The change is durable and atomic, even through a crash."""
         ...
 
-    def durable_index(self) -> int:
+    def sync_applied_entries(self) -> int:
         """Make the applied entries durable, and return the last index. The log may drop entries up to it."""
         ...
 
@@ -81,19 +81,19 @@ _MERGED_BYTES = 1 << 20
 _STOP_TIMEOUT_S = 10.0
 
 
-class _Batch(NamedTuple):
+class _EntryBatch(NamedTuple):
     entries: Sequence[CommittedEntry]
     size: int
 
 
 # A function runs between the batches. None: stop.
-_Item = _Batch | Callable[[], None] | None
+_QueueItem = _EntryBatch | Callable[[], None] | None
 
 
 class Applier:
     """Applies entries in order, reports their outcomes, and wakes the Raft thread when it asked for that.
 
-    The queue has a bound in bytes. Callers must check `accepts_entries` before they submit.
+    The queue has a bound in bytes. Callers must check `can_accept_entries` before they submit.
     """
 
     def __init__(
@@ -116,19 +116,19 @@ class Applier:
         self._membership = state.membership
         self._wake = wake
         self._on_fatal = on_fatal
-        self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[_QueueItem] = queue.SimpleQueue()
         # At most one item: one that was taken from the queue but cannot be merged into the current batch.
-        self._put_back: list[_Item] = []
-        self._submitted = 0
-        self._finished = 0
-        self._wake_at = _NEVER
-        self._room_wanted = False
-        # Set by `start`. Tests that call `step` directly have no thread.
+        self._deferred: list[_QueueItem] = []
+        self._submitted_bytes = 0
+        self._applied_bytes = 0
+        self._wake_index = _NEVER
+        self._capacity_awaited = False
+        # Set by `start`. Tests that call `process_next_item` directly have no thread.
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the thread."""
-        self._thread = threading.Thread(target=self._run, name="quiesce-applier", daemon=True)
+        self._thread = threading.Thread(target=self._run_apply_loop, name="quiesce-applier", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -137,69 +137,69 @@ class Applier:
         if self._thread is not None:
             self._thread.join(_STOP_TIMEOUT_S)
 
-    def accepts_entries(self) -> bool:
+    def can_accept_entries(self) -> bool:
         """Return whether more entries may be submitted. If not, `wake` is called as soon as they may."""
-        if self._submitted - self._finished < self._max_bytes:
+        if self._submitted_bytes - self._applied_bytes < self._max_bytes:
             return True
-        self._room_wanted = True
+        self._capacity_awaited = True
         # The applier may have finished the last batch just before the flag was set.
-        return self._submitted == self._finished
+        return self._submitted_bytes == self._applied_bytes
 
-    def submit(self, entries: Sequence[CommittedEntry], size: int) -> None:
-        """Queue the next entries of the log. `size` is their total size in bytes."""
-        self._submitted += size
-        self._queue.put(_Batch(entries, size))
+    def submit(self, entries: Sequence[CommittedEntry], size_bytes: int) -> None:
+        """Queue the next entries of the log. `size_bytes` is their total size in bytes."""
+        self._submitted_bytes += size_bytes
+        self._queue.put(_EntryBatch(entries, size_bytes))
 
-    def install(self, directory: Path, done: Callable[[], None]) -> None:
-        """Queue a checkpoint that replaces the state. `done` is called on the applier's thread."""
+    def install_checkpoint(self, directory: Path, on_installed: Callable[[], None]) -> None:
+        """Queue a checkpoint that replaces the state. `on_installed` is called on the applier's thread."""
 
-        def install() -> None:
-            self._state.install(directory)
+        def install_and_report() -> None:
+            self._state.install_checkpoint(directory)
             self.applied = max(self.applied, self._state.applied[0])
-            self._tell_membership(())
-            done()
+            self._report_membership(())
+            on_installed()
 
-        self._queue.put(install)
+        self._queue.put(install_and_report)
 
-    def ask_durable(self, answer: Callable[[int], None]) -> None:
-        """Make the applied entries durable. `answer` is called with their last index on the applier's thread."""
-        self._queue.put(lambda: answer(self._state.durable_index()))
+    def request_sync(self, on_synced: Callable[[int], None]) -> None:
+        """Make the applied entries durable. `on_synced` is called with their last index on the applier's thread."""
+        self._queue.put(lambda: on_synced(self._state.sync_applied_entries()))
 
     def wake_when_applied(self, index: int | None) -> None:
         """Request a wake-up as soon as `index` is applied. None cancels the request."""
-        self._wake_at = _NEVER if index is None else index
+        self._wake_index = _NEVER if index is None else index
 
     @property
     def idle(self) -> bool:
-        """Whether the queue is empty, so that `step` would block."""
-        return not self._put_back and self._queue.empty()
+        """Whether the queue is empty, so that `process_next_item` would block."""
+        return not self._deferred and self._queue.empty()
 
-    def step(self) -> bool:
+    def process_next_item(self) -> bool:
         """Process the next item, blocking until there is one. Return False on stop.
 
         After an exception the state may be half changed, so the process must not continue.
         """
-        item = self._put_back.pop() if self._put_back else self._queue.get()
-        if isinstance(item, _Batch):
-            self._apply(item)
+        item = self._deferred.pop() if self._deferred else self._queue.get()
+        if isinstance(item, _EntryBatch):
+            self._apply_queued_batches(item)
         elif item is not None:
             item()
         return item is not None
 
-    def _run(self) -> None:
+    def _run_apply_loop(self) -> None:
         try:
-            while self.step():
+            while self.process_next_item():
                 pass
         except BaseException as error:  # noqa: BLE001 - an entry may be half applied, so the process must end
             self._on_fatal(error)
 
-    def _apply(self, batch: _Batch) -> None:
+    def _apply_queued_batches(self, batch: _EntryBatch) -> None:
         """Apply a batch, together with the batches that follow it in the queue."""
         entries, size = list(batch.entries), batch.size
         while size < _MERGED_BYTES and not self._queue.empty():
             item = self._queue.get()
-            if not isinstance(item, _Batch):
-                self._put_back.append(item)
+            if not isinstance(item, _EntryBatch):
+                self._deferred.append(item)
                 break
             entries.extend(item.entries)
             size += item.size
@@ -210,28 +210,28 @@ class Applier:
             if entries[0].index != self.applied + 1:
                 raise AssertionError(f"entry {entries[0].index} was to be applied after entry {self.applied}")
             # A membership change is applied alone, so that the membership is known exactly as of its index.
-            begin = 0
-            for at, entry in enumerate(entries):
+            start = 0
+            for position, entry in enumerate(entries):
                 if entry.changes_members:
-                    if begin < at:
-                        self._apply_together(entries[begin:at])
-                    self._apply_together([entry])
-                    begin = at + 1
-            if begin < len(entries):
-                self._apply_together(entries[begin:])
-        self._finished += size
-        if self.applied >= self._wake_at or self._room_wanted:
-            self._room_wanted = False
+                    if start < position:
+                        self._apply_entries(entries[start:position])
+                    self._apply_entries([entry])
+                    start = position + 1
+            if start < len(entries):
+                self._apply_entries(entries[start:])
+        self._applied_bytes += size
+        if self.applied >= self._wake_index or self._capacity_awaited:
+            self._capacity_awaited = False
             self._wake()
 
-    def _apply_together(self, entries: Sequence[CommittedEntry]) -> None:
+    def _apply_entries(self, entries: Sequence[CommittedEntry]) -> None:
         outcomes = self._state.apply(entries)
         self.applied = entries[-1].index
         if entries[0].changes_members or self._state.membership is not self._membership:
-            self._tell_membership(outcomes)
+            self._report_membership(outcomes)
         elif outcomes:
             self._on_outcomes(outcomes)
 
-    def _tell_membership(self, outcomes: Outcomes) -> None:
+    def _report_membership(self, outcomes: Outcomes) -> None:
         self._membership = self._state.membership
         self._on_membership(self.applied, self._membership, outcomes)

@@ -19,24 +19,24 @@ from typing import TypeVar
 
 import structlog
 
-from nodes.raft.checkpoint_sender import crc_of, list_files, total_bytes
-from nodes.raft.disk import Disk, attempt
+from nodes.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
+from nodes.raft.disk import Disk, call_with_disk_errors
 from nodes.raft.options import ConsensusOptions
-from quiesce._native import describe_snapshot
 from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
+from quiesce_core._native import describe_snapshot
 
 _log = structlog.get_logger(__name__)
 _RETRY_MS = 1000
-_PART = ".part"
-_ID = re.compile(r"[0-9a-f]{32}")
+_PART_SUFFIX = ".part"
+_CHECKPOINT_ID = re.compile(r"[0-9a-f]{32}")
 # Sync after this many bytes. A larger sync would delay the log, which is on the same disk.
 _SYNC_BYTES = 8 << 20
 T = TypeVar("T")
 # Called with (directory, message, index) of a complete checkpoint. Returns whether it was installed.
-Install = Callable[[Path, bytes, int], Awaitable[bool]]
+InstallCheckpoint = Callable[[Path, bytes, int], Awaitable[bool]]
 # Checks that there is free space for this many more bytes. Raises DiskFull if not.
-Room = Callable[[int], None]
+CheckFreeSpace = Callable[[int], None]
 
 
 class CheckpointReceiver:
@@ -51,7 +51,7 @@ class CheckpointReceiver:
         node_id: int,
         directory: Path,
         leader: Callable[[], int],
-        install: Install,
+        install: InstallCheckpoint,
         options: ConsensusOptions,
     ) -> None:
         self._node_id = node_id
@@ -59,9 +59,9 @@ class CheckpointReceiver:
         self._leader = leader
         self._install = install
         self._options = options
-        self._incoming = Incoming(directory, options.disk, self._room)
+        self._staging = CheckpointStagingArea(directory, options.disk, self._check_free_space)
         # A single thread: the last writes of a cancelled transfer finish before the next transfer starts.
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="quiesce-checkpoint")
         self._receiving: asyncio.Task[None] | None = None
         self._installing: asyncio.Task[bool] | None = None
         self._expiry: asyncio.TimerHandle | None = None
@@ -70,7 +70,7 @@ class CheckpointReceiver:
     def start(self) -> None:
         """Accept checkpoints. Files from before a restart are kept as long as the sender may resume."""
         self._running = True
-        self._expire_later()
+        self._schedule_expiry()
 
     async def stop(self) -> None:
         """Cancel the running transfer. The received files stay."""
@@ -81,9 +81,9 @@ class CheckpointReceiver:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        self._thread.shutdown(wait=False)
+        self._executor.shutdown(wait=False)
 
-    async def progress(self, sender: int, offer: StateOffer) -> ReceivedState:
+    async def accept_offer(self, sender: int, offer: StateOffer) -> ReceivedState:
         """Return which parts of a checkpoint of node `sender` this node has already.
 
         Raises:
@@ -92,15 +92,15 @@ class CheckpointReceiver:
             DiskFull: there is not enough free space for it.
             InvalidRequest, DiskFailed: it cannot be received.
         """
-        await self._make_way_for(sender)
-        received = await self._run(self._incoming.offer, offer)
-        self._expire_later()
+        await self._preempt_transfer(sender)
+        received = await self._run_in_disk_thread(self._staging.prepare_for_offer, offer)
+        self._schedule_expiry()
         _log.info(
             "checkpoint offered",
             sender=sender,
             checkpoint=offer.checkpoint_id,
             bytes=offer.total_bytes,
-            there=await self._run(total_bytes, self._directory / offer.checkpoint_id),
+            there=await self._run_in_disk_thread(sum_file_sizes, self._directory / offer.checkpoint_id),
             files=len(received.files),
         )
         return received
@@ -114,50 +114,50 @@ class CheckpointReceiver:
             DiskFull: there is not enough free space for it.
             InvalidRequest, DiskFailed: it cannot be received.
         """
-        header = (await self._next(chunks)).header
+        header = (await self._read_next_chunk(chunks)).header
         try:
             author, index, _ = describe_snapshot(header.message)
         except ValueError as error:
             raise InvalidRequest(detail=str(error)) from error
         if author != sender:
             raise InvalidRequest(detail=f"node {sender} sends a checkpoint of node {author}")
-        await self._make_way_for(sender)
-        receiving = self._receiving = asyncio.create_task(self._receive(header, chunks))
+        await self._preempt_transfer(sender)
+        receiving = self._receiving = asyncio.create_task(self._receive_chunks(header, chunks))
         try:
             await asyncio.wait([receiving])
         finally:
             receiving.cancel()
             if self._receiving is receiving:
                 self._receiving = None
-            self._expire_later()
+            self._schedule_expiry()
         if receiving.cancelled():
             raise Overloaded(node_id=self._node_id, waiting=1, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
         # The installation continues even if this call is cancelled.
-        self._installing = asyncio.create_task(self._finish(header, index))
+        self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
         if not await asyncio.shield(self._installing):
             raise Overloaded(node_id=self._node_id, waiting=1, retry_ms=_RETRY_MS)
 
-    async def _receive(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
+    async def _receive_chunks(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
         writer: CheckpointWriter | None = None
         try:
-            writer = await self._run(self._incoming.writer, header.checkpoint_id, header.total_bytes)
+            writer = await self._run_in_disk_thread(self._staging.open_writer, header.checkpoint_id, header.total_bytes)
             while not writer.complete:
-                await self._run(writer.write, await self._next(chunks))
+                await self._run_in_disk_thread(writer.write, await self._read_next_chunk(chunks))
         finally:
             if writer is not None:
-                self._thread.submit(writer.abort)
+                self._executor.submit(writer.abort)
 
-    async def _finish(self, header: StateChunk.Header, index: int) -> bool:
+    async def _install_and_clean_up(self, header: StateChunk.Header, index: int) -> bool:
         try:
-            taken = await self._install(self._directory / header.checkpoint_id, header.message, index)
-            await self._run(self._incoming.clear)
-            return taken
+            installed = await self._install(self._directory / header.checkpoint_id, header.message, index)
+            await self._run_in_disk_thread(self._staging.clear)
+            return installed
         finally:
             self._installing = None
 
-    async def _make_way_for(self, sender: int) -> None:
+    async def _preempt_transfer(self, sender: int) -> None:
         """Cancel a running transfer that the leader restarts, or that a former leader started.
 
         The cancelled transfer may still have work queued on the thread. That work runs before the work of the new one.
@@ -171,122 +171,124 @@ class CheckpointReceiver:
             self._receiving.cancel()
             self._receiving = None
 
-    async def _next(self, chunks: AsyncIterator[StateChunk]) -> StateChunk:
+    async def _read_next_chunk(self, chunks: AsyncIterator[StateChunk]) -> StateChunk:
         try:
             async with asyncio.timeout(self._options.checkpoint_stall_s):
                 return await anext(chunks)
         except (StopAsyncIteration, TimeoutError) as error:
             raise InvalidRequest(detail="the checkpoint is incomplete: the transfer ended too early") from error
 
-    async def _run(self, call: Callable[..., T], *args: object) -> T:
-        def guarded() -> T:
+    async def _run_in_disk_thread(self, function: Callable[..., T], *args: object) -> T:
+        def call_with_cleanup() -> T:
             try:
-                return call(*args)
+                return function(*args)
             except DiskFailed as error:
                 # Files that the disk failed to write cannot be trusted, and the log needs the free space.
-                self._incoming.clear()
+                self._staging.clear()
                 if not isinstance(error, DiskOutOfSpace):
                     # The log is on the same disk.
                     self._options.on_fatal(error)
                 raise
 
-        return await asyncio.get_running_loop().run_in_executor(self._thread, guarded)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, call_with_cleanup)
 
-    def _room(self, size: int) -> None:
-        """Raise DiskFull if `size` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
+    def _check_free_space(self, needed_bytes: int) -> None:
+        """Raise DiskFull if `needed_bytes` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
         stat = os.statvfs(self._directory.parent)
         free, reserve = stat.f_bavail * stat.f_frsize, self._options.reserve_bytes
-        if free - size < reserve:
-            _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + size)
-            raise DiskFull(node_id=self._node_id, path=self._directory, free=free, reserve=reserve + size)
+        if free - needed_bytes < reserve:
+            _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
+            raise DiskFull(node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes)
 
-    def _expire_later(self) -> None:
+    def _schedule_expiry(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
         if not self._running:
             return
         # The sender deletes its checkpoint earlier than this, so the transfer cannot be resumed afterwards.
         delay_s = 2 * self._options.checkpoint_keep_s
-        self._expiry = asyncio.get_running_loop().call_later(delay_s, self._expire)
+        self._expiry = asyncio.get_running_loop().call_later(delay_s, self._remove_expired_files)
 
-    def _expire(self) -> None:
+    def _remove_expired_files(self) -> None:
         if self._receiving is None and self._installing is None:
-            self._thread.submit(self._incoming.clear)
+            self._executor.submit(self._staging.clear)
 
 
-class Incoming:
+class CheckpointStagingArea:
     """The directory for incoming checkpoints, one at a time.
 
     Every method may raise DiskFailed. Then the received files cannot be trusted, and the caller must remove them
     (`clear`).
     """
 
-    def __init__(self, directory: Path, disk: Disk, room: Room) -> None:
+    def __init__(self, directory: Path, disk: Disk, check_free_space: CheckFreeSpace) -> None:
         self._directory = directory
         self._disk = disk
-        self._room = room
+        self._check_free_space = check_free_space
 
-    def offer(self, offer: StateOffer) -> ReceivedState:
+    def prepare_for_offer(self, offer: StateOffer) -> ReceivedState:
         """Prepare for a checkpoint, and return which parts of it this node has. All other files are removed.
 
         Raises:
             InvalidRequest: the checkpoint id is malformed.
             DiskFull: there is not enough free space for the rest.
         """
-        directory = self._path(offer.checkpoint_id)
+        directory = self._get_checkpoint_path(offer.checkpoint_id)
         if not directory.exists():
-            self._adopt(offer, directory)
-        self._remove_all_but(directory)
-        received = self._received(directory)
-        self._room(offer.total_bytes - (total_bytes(directory) if directory.exists() else 0))
+            self._reuse_earlier_files(offer, directory)
+        self._remove_other_checkpoints(directory)
+        received = self._scan_received_files(directory)
+        self._check_free_space(offer.total_bytes - (sum_file_sizes(directory) if directory.exists() else 0))
         return received
 
-    def writer(self, checkpoint_id: str, total: int) -> CheckpointWriter:
+    def open_writer(self, checkpoint_id: str, size_bytes: int) -> CheckpointWriter:
         """Return a writer for the missing parts of a checkpoint that was offered.
 
         Raises:
             InvalidRequest: the checkpoint id is malformed.
         """
-        return CheckpointWriter(self._path(checkpoint_id), total, self._disk, self._room)
+        return CheckpointWriter(
+            self._get_checkpoint_path(checkpoint_id), size_bytes, self._disk, self._check_free_space
+        )
 
     def clear(self) -> None:
         """Remove everything."""
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def _path(self, checkpoint_id: str) -> Path:
-        if not _ID.fullmatch(checkpoint_id):
+    def _get_checkpoint_path(self, checkpoint_id: str) -> Path:
+        if not _CHECKPOINT_ID.fullmatch(checkpoint_id):
             raise InvalidRequest(detail=f"`{checkpoint_id}` is not the id of a checkpoint")
         return self._directory / checkpoint_id
 
-    def _adopt(self, offer: StateOffer, directory: Path) -> None:
+    def _reuse_earlier_files(self, offer: StateOffer, directory: Path) -> None:
         """Reuse the received files of an earlier checkpoint, if the new checkpoint contains the same files."""
         for earlier in offer.earlier:
-            old = self._path(earlier.checkpoint_id)
-            if not old.is_dir():
+            earlier_directory = self._get_checkpoint_path(earlier.checkpoint_id)
+            if not earlier_directory.is_dir():
                 continue
-            same = frozenset(earlier.same_files)
-            for name, path in list_files(old):
-                if name.removesuffix(_PART) not in same:
+            shared_names = frozenset(earlier.same_files)
+            for name, path in list_files(earlier_directory):
+                if name.removesuffix(_PART_SUFFIX) not in shared_names:
                     self._disk.remove(path)
             # Sync the removals first: after a crash, a removed file must not reappear under a name that marks it
             # complete.
-            _sync_tree(old, self._disk)
-            self._disk.rename(old, directory)
+            _sync_tree(earlier_directory, self._disk)
+            self._disk.rename(earlier_directory, directory)
             return
 
-    def _remove_all_but(self, directory: Path) -> None:
+    def _remove_other_checkpoints(self, directory: Path) -> None:
         if self._directory.exists():
             for entry in self._directory.iterdir():
                 if entry != directory:
                     shutil.rmtree(entry, ignore_errors=True)
 
-    def _received(self, directory: Path) -> ReceivedState:
+    def _scan_received_files(self, directory: Path) -> ReceivedState:
         received = ReceivedState()
         for name, path in list_files(directory):
-            if not name.endswith(_PART):
+            if not name.endswith(_PART_SUFFIX):
                 received.files.append(name)
             elif not received.file_name:
-                received.file_name = name.removesuffix(_PART)
+                received.file_name = name.removesuffix(_PART_SUFFIX)
                 received.offset = path.stat().st_size
             else:
                 self._disk.remove(path)
@@ -302,38 +304,38 @@ class CheckpointWriter:
         DiskFailed: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, total: int, disk: Disk, room: Room) -> None:
+    def __init__(self, directory: Path, size_bytes: int, disk: Disk, check_free_space: CheckFreeSpace) -> None:
         self.directory = directory
         self.complete = False
-        self._total = total
+        self._total_bytes = size_bytes
         self._disk = disk
-        self._room = room
+        self._check_free_space = check_free_space
         self._descriptor: int | None = None
         self._name = ""
         self._offset = 0
-        self._unsynced = 0
+        self._unsynced_bytes = 0
         self._crc = 0
         disk.make_directory(directory)
 
     def write(self, chunk: StateChunk) -> None:
         """Write the next chunk. After the last chunk the whole checkpoint is durable."""
         if chunk.last:
-            self._finish()
+            self._finish_checkpoint()
             return
         if self._descriptor is None:
-            self._open(chunk.file_name)
+            self._open_file(chunk.file_name)
         if chunk.file_name != self._name or chunk.offset != self._offset:
             raise InvalidRequest(detail=f"a chunk of {chunk.file_name} at {chunk.offset} is out of order")
         assert self._descriptor is not None  # noqa: S101 - opened above
-        self._disk.write(self._descriptor, chunk.data, self._part)
+        self._disk.write(self._descriptor, chunk.data, self._part_path)
         self._crc = zlib.crc32(chunk.data, self._crc)
         self._offset += len(chunk.data)
-        self._unsynced += len(chunk.data)
+        self._unsynced_bytes += len(chunk.data)
         if chunk.HasField("file_crc32"):
-            self._close_file(chunk.file_crc32)
-        elif self._unsynced >= _SYNC_BYTES:
-            self._sync()
-            self._room(0)
+            self._verify_and_close_file(chunk.file_crc32)
+        elif self._unsynced_bytes >= _SYNC_BYTES:
+            self._sync_file()
+            self._check_free_space(0)
 
     def abort(self) -> None:
         """Close the open file, if any. Its content stays."""
@@ -342,52 +344,56 @@ class CheckpointWriter:
             self._descriptor = None
 
     @property
-    def _part(self) -> Path:
-        return self.directory / (self._name + _PART)
+    def _part_path(self) -> Path:
+        return self.directory / (self._name + _PART_SUFFIX)
 
-    def _open(self, name: str) -> None:
+    def _open_file(self, name: str) -> None:
         parts = PurePosixPath(name).parts
-        if not parts or name.startswith("/") or ".." in parts or name.endswith(_PART):
+        if not parts or name.startswith("/") or ".." in parts or name.endswith(_PART_SUFFIX):
             raise InvalidRequest(detail=f"`{name}` is not the name of a file in a checkpoint")
         if (self.directory / name).exists():
             raise InvalidRequest(detail=f"{name} was already received")
-        self._name, self._offset, self._crc, self._unsynced = name, 0, 0, 0
-        part = self._part
+        self._name, self._offset, self._crc, self._unsynced_bytes = name, 0, 0, 0
+        part = self._part_path
         self._disk.make_directory(part.parent)
         if part.exists():
-            self._offset = attempt("read", part, part.stat).st_size
-            self._crc = attempt("read", part, crc_of, part, self._offset)
+            self._offset = call_with_disk_errors("read", part, part.stat).st_size
+            self._crc = call_with_disk_errors("read", part, compute_file_crc, part, self._offset)
             self._descriptor = self._disk.open(part)
         else:
             self._descriptor = self._disk.create(part)
 
-    def _sync(self) -> None:
+    def _sync_file(self) -> None:
         assert self._descriptor is not None  # noqa: S101 - a file is open while its chunks arrive
-        self._disk.sync(self._descriptor, self._part)
-        self._unsynced = 0
+        self._disk.sync(self._descriptor, self._part_path)
+        self._unsynced_bytes = 0
 
-    def _close_file(self, crc: int) -> None:
+    def _verify_and_close_file(self, crc: int) -> None:
         if crc != self._crc:
             self.abort()
-            self._disk.remove(self._part)
+            self._disk.remove(self._part_path)
             raise InvalidRequest(detail=f"{self._name} was damaged; the transfer of this file starts again")
         # This also syncs data that an earlier process wrote to the file.
-        self._sync()
+        self._sync_file()
         self.abort()
-        self._disk.rename(self._part, self.directory / self._name)
+        self._disk.rename(self._part_path, self.directory / self._name)
 
-    def _finish(self) -> None:
+    def _finish_checkpoint(self) -> None:
         files = list_files(self.directory)
         size = sum(path.stat().st_size for _, path in files)
-        if self._descriptor is not None or size != self._total or any(name.endswith(_PART) for name, _ in files):
-            raise InvalidRequest(detail=f"{size} bytes of a checkpoint of {self._total} bytes were received")
+        if (
+            self._descriptor is not None
+            or size != self._total_bytes
+            or any(name.endswith(_PART_SUFFIX) for name, _ in files)
+        ):
+            raise InvalidRequest(detail=f"{size} bytes of a checkpoint of {self._total_bytes} bytes were received")
         _sync_tree(self.directory, self._disk)
         self._disk.sync_directory(self.directory.parent)
         self.complete = True
 
 
 def _sync_tree(directory: Path, disk: Disk) -> None:
-    for below in directory.rglob("*"):
-        if below.is_dir():
-            disk.sync_directory(below)
+    for path in directory.rglob("*"):
+        if path.is_dir():
+            disk.sync_directory(path)
     disk.sync_directory(directory)

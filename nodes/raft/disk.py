@@ -17,30 +17,30 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from quiesce import durable_files
-from quiesce.durable_files import write_durably
-from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, disk_failed
-from quiesce.snapshot import MalformedObject
-from quiesce.snapshot.containers import seal, unseal
-from quiesce.text import printable
+from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, build_disk_error
+from quiesce.text import escape_control_characters
+from quiesce_core.base import durable_files
+from quiesce_core.base.durable_files import write_durably
+from quiesce_core.snapshot import MalformedObject
+from quiesce_core.snapshot.containers import seal_json, unseal_json
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def attempt(operation: str, path: Path, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Return the result of `call`. An OSError becomes DiskFailed with `operation` and `path`."""
+def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Return the result of `function`. An OSError becomes DiskFailed with `operation` and `path`."""
     try:
-        return call(*args, **kwargs)
+        return function(*args, **kwargs)
     except OSError as error:
-        raise disk_failed(operation, path, error) from error
+        raise build_disk_error(operation, path, error) from error
 
 
-def _glob(directory: Path, pattern: str) -> Sequence[Path]:
+def _glob_files(directory: Path, pattern: str) -> Sequence[Path]:
     return list(directory.glob(pattern))
 
 
-def _read_past_memory(path: Path) -> bytes:
+def _read_uncached(path: Path) -> bytes:
     with path.open("rb") as file:
         if sys.platform == "linux":
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -56,19 +56,21 @@ class Disk:
 
     def make_directory(self, path: Path) -> None:
         """Create a directory and its missing parents."""
-        attempt("create", path, path.mkdir, parents=True, exist_ok=True)
+        call_with_disk_errors("create", path, path.mkdir, parents=True, exist_ok=True)
 
     def create(self, path: Path) -> int:
         """Create a file and return its descriptor, open for appending. The file must not exist."""
-        return attempt("create", path, os.open, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o640)
+        return call_with_disk_errors(
+            "create", path, os.open, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o640
+        )
 
     def open(self, path: Path) -> int:
         """Open an existing file for appending."""
-        return attempt("open", path, os.open, path, os.O_WRONLY | os.O_APPEND)
+        return call_with_disk_errors("open", path, os.open, path, os.O_WRONLY | os.O_APPEND)
 
     def list(self, directory: Path, suffix: str) -> Sequence[Path]:
         """Return the files of a directory whose names end in `suffix`, sorted by name."""
-        return sorted(attempt("list", directory, _glob, directory, f"*{suffix}"))
+        return sorted(call_with_disk_errors("list", directory, _glob_files, directory, f"*{suffix}"))
 
     def read(self, path: Path) -> bytes:
         """Return the content of a file from the disk, not from the page cache.
@@ -76,23 +78,23 @@ class Disk:
         After a failed sync the page cache may hold data that the disk lacks, without any error. Data that an earlier
         process could not sync must not count as durable.
         """
-        return attempt("read", path, _read_past_memory, path)
+        return call_with_disk_errors("read", path, _read_uncached, path)
 
     def write(self, descriptor: int, data: bytes, path: Path) -> None:
         """Append all of `data`. After a failure part of it may be in the file; recovery cuts that off."""
-        rest = memoryview(data)
+        remaining = memoryview(data)
         try:
-            while rest:
-                rest = rest[os.write(descriptor, rest) :]
+            while remaining:
+                remaining = remaining[os.write(descriptor, remaining) :]
         except OSError as error:
-            raise disk_failed("write", path, error) from error
+            raise build_disk_error("write", path, error) from error
 
     def sync(self, descriptor: int, path: Path) -> None:
         """Make the content of a file durable."""
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            raise disk_failed("fdatasync", path, error) from error
+            raise build_disk_error("fdatasync", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
         """Make the names in a directory durable."""
@@ -100,21 +102,21 @@ class Disk:
 
     def rename(self, source: Path, target: Path) -> None:
         """Rename a file durably."""
-        attempt("rename", source, os.replace, source, target)
+        call_with_disk_errors("rename", source, os.replace, source, target)
         self.sync_directory(target.parent)
 
     def truncate(self, path: Path, size: int) -> None:
         """Truncate a file to `size` bytes durably."""
         descriptor = self.open(path)
         try:
-            attempt("truncate", path, os.ftruncate, descriptor, size)
-            attempt("fsync", path, os.fsync, descriptor)
+            call_with_disk_errors("truncate", path, os.ftruncate, descriptor, size)
+            call_with_disk_errors("fsync", path, os.fsync, descriptor)
         finally:
             os.close(descriptor)
 
     def remove(self, path: Path) -> None:
         """Remove a file. It may reappear after a crash unless its directory is synced."""
-        attempt("remove", path, path.unlink, missing_ok=True)
+        call_with_disk_errors("remove", path, path.unlink, missing_ok=True)
 
     def remove_tree(self, path: Path) -> None:
         """Remove a directory tree as far as possible. Errors are ignored."""
@@ -125,7 +127,7 @@ class Disk:
         os.close(descriptor)
 
 
-def end_process(error: BaseException) -> None:
+def exit_with_error(error: BaseException) -> None:
     """Print `error` and end the process at once, with the error's exit code.
 
     Nothing is flushed or closed: after a failed fsync, a later one may report success although data is lost.
@@ -135,7 +137,7 @@ def end_process(error: BaseException) -> None:
     else:
         text, code = "".join(traceback.format_exception(error)), ExitCode.UNEXPECTED
     try:
-        sys.stderr.write(printable(text))
+        sys.stderr.write(escape_control_characters(text))
         sys.stderr.flush()
     finally:
         os._exit(code)
@@ -154,20 +156,20 @@ def check_not_rolled_back(directory: Path) -> None:
     if not path.exists():
         return
     try:
-        fields = unseal(path.read_bytes())["fields"]
+        fields = unseal_json(path.read_bytes())["fields"]
     except (OSError, MalformedObject, KeyError):
         fields = {}
     raise LogRolledBack(**fields)
 
 
-def end_and_mark(directory: Path, error: BaseException) -> None:
+def mark_rollback_and_exit(directory: Path, error: BaseException) -> None:
     """End the process because of `error`. If the log was rolled back, mark the directory first."""
     try:
         if isinstance(error, LogRolledBack):
-            _mark(directory, error)
+            _write_rollback_marker(directory, error)
     finally:
-        end_process(error)
+        exit_with_error(error)
 
 
-def _mark(directory: Path, error: LogRolledBack) -> None:
-    write_durably(directory / ROLLED_BACK_FILE, seal({"fields": error.fields}))
+def _write_rollback_marker(directory: Path, error: LogRolledBack) -> None:
+    write_durably(directory / ROLLED_BACK_FILE, seal_json({"fields": error.fields}))

@@ -16,11 +16,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.raft.disk import Disk
-from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, Salt, random_salt
+from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
 from quiesce.errors import DirectoryNotEmpty
 
 FORMAT_VERSION = 1
-SECTOR = 512
+SECTOR_BYTES = 512
 
 _SEGMENT_MAGIC = b"QSCRAFT\n"
 # magic, format version, segment number, sequence of the first record, salt. A CRC-32 of these fields follows.
@@ -33,13 +33,13 @@ RECORD_MAGIC = b"\xf5rec"
 _RECORD = struct.Struct("<4sB3xIQI")
 RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
 
-STATE = 1
-APPEND = 2
+STATE_RECORD = 1
+APPEND_RECORD = 2
 
 _STATE = struct.Struct("<QQQQQBHH")
 _APPEND = struct.Struct("<QQQI")
 _ENTRY = struct.Struct("<QQI")
-_DISCARD = 1
+_DISCARD_FLAG = 1
 
 
 class HardState(NamedTuple):
@@ -84,7 +84,7 @@ class LogState(Struct, frozen=True):
     def encode(self) -> bytes:
         """Return the payload of a STATE record."""
         nodes = (*self.voters, *self.learners)
-        base, flags = self.base, _DISCARD if self.discard else 0
+        base, flags = self.base, _DISCARD_FLAG if self.discard else 0
         fixed = _STATE.pack(*self.hard_state, base.index, base.term, flags, len(self.voters), len(self.learners))
         return fixed + struct.pack(f"<{len(nodes)}Q", *nodes)
 
@@ -97,31 +97,33 @@ class LogState(Struct, frozen=True):
         except struct.error as error:
             raise ValueError(str(error)) from error
         hard_state = HardState(term, vote, commit)
-        return cls(hard_state, LogPosition(index, base_term), nodes[:voters], nodes[voters:], bool(flags & _DISCARD))
+        return cls(
+            hard_state, LogPosition(index, base_term), nodes[:voters], nodes[voters:], bool(flags & _DISCARD_FLAG)
+        )
 
 
 def encode_append(hard_state: HardState, entries: Sequence[StoredEntry]) -> bytes:
     """Return the payload of an APPEND record. It makes the hard state and the entries durable together."""
-    heads, contents = [_APPEND.pack(*hard_state, len(entries))], []
+    headers, contents = [_APPEND.pack(*hard_state, len(entries))], []
     for entry in entries:
-        heads.append(_ENTRY.pack(entry.index, entry.term, len(entry.data)))
+        headers.append(_ENTRY.pack(entry.index, entry.term, len(entry.data)))
         contents.append(entry.data)
-    return b"".join(heads + contents)
+    return b"".join(headers + contents)
 
 
 def decode_append(payload: bytes) -> tuple[HardState, list[StoredEntry]]:
     """Decode the payload of an APPEND record. Raises ValueError."""
     try:
         term, vote, commit, count = _APPEND.unpack_from(payload)
-        at = _APPEND.size
-        data_at = at + count * _ENTRY.size
+        offset = _APPEND.size
+        data_offset = offset + count * _ENTRY.size
         entries = []
-        for index, entry_term, length in _ENTRY.iter_unpack(payload[at:data_at]):
-            entries.append(StoredEntry(index, entry_term, payload[data_at : data_at + length]))
-            data_at += length
+        for index, entry_term, length in _ENTRY.iter_unpack(payload[offset:data_offset]):
+            entries.append(StoredEntry(index, entry_term, payload[data_offset : data_offset + length]))
+            data_offset += length
     except struct.error as error:
         raise ValueError(str(error)) from error
-    if data_at != len(payload) or len(entries) != count:
+    if data_offset != len(payload) or len(entries) != count:
         raise ValueError("lengths do not add up")
     return HardState(term, vote, commit), entries
 
@@ -141,10 +143,10 @@ class SegmentHeader(NamedTuple):
     @classmethod
     def decode(cls, data: bytes) -> SegmentHeader:
         """Decode the start of a segment file. Raises ValueError."""
-        head = data[: _SEGMENT.size]
-        if len(data) < SEGMENT_HEADER_BYTES or _CRC.unpack_from(data, _SEGMENT.size)[0] != zlib.crc32(head):
+        header_bytes = data[: _SEGMENT.size]
+        if len(data) < SEGMENT_HEADER_BYTES or _CRC.unpack_from(data, _SEGMENT.size)[0] != zlib.crc32(header_bytes):
             raise ValueError("the head of the segment is not valid")
-        magic, version, number, first_sequence, salt = _SEGMENT.unpack(head)
+        magic, version, number, first_sequence, salt = _SEGMENT.unpack(header_bytes)
         if magic != _SEGMENT_MAGIC or version != FORMAT_VERSION:
             raise ValueError(f"this is not a log of format {FORMAT_VERSION}")
         return cls(number, first_sequence, salt)
@@ -161,29 +163,29 @@ class RecordHeader(NamedTuple):
 
 def encode_record(record_type: int, sequence: int, payload: bytes, salt: int) -> bytes:
     """Return a whole record."""
-    head = _RECORD.pack(RECORD_MAGIC, record_type, len(payload), sequence, zlib.crc32(payload, salt))
-    return head + _CRC.pack(zlib.crc32(head, salt)) + payload
+    header = _RECORD.pack(RECORD_MAGIC, record_type, len(payload), sequence, zlib.crc32(payload, salt))
+    return header + _CRC.pack(zlib.crc32(header, salt)) + payload
 
 
-def one_bit_in_head(data: bytes, at: int, salt: int) -> bool:
-    """Return whether a valid record header would be at `at` if a single bit were flipped."""
-    head = data[at : at + RECORD_HEADER_BYTES]
-    for bit in range(8 * len(head)):
-        flipped = bytearray(head)
+def has_header_bit_flip(data: bytes, offset: int, salt: int) -> bool:
+    """Return whether a valid record header would be at `offset` if a single bit were flipped."""
+    header = data[offset : offset + RECORD_HEADER_BYTES]
+    for bit in range(8 * len(header)):
+        flipped = bytearray(header)
         flipped[bit // 8] ^= 1 << bit % 8
         if decode_record_header(bytes(flipped), 0, salt) is not None:
             return True
     return False
 
 
-def decode_record_header(data: bytes, at: int, salt: int) -> RecordHeader | None:
-    """Return the header of the record at `at`, or None if it is not valid."""
-    if at + RECORD_HEADER_BYTES > len(data):
+def decode_record_header(data: bytes, offset: int, salt: int) -> RecordHeader | None:
+    """Return the header of the record at `offset`, or None if it is not valid."""
+    if offset + RECORD_HEADER_BYTES > len(data):
         return None
-    head = data[at : at + _RECORD.size]
-    if _CRC.unpack_from(data, at + _RECORD.size)[0] != zlib.crc32(head, salt):
+    header = data[offset : offset + _RECORD.size]
+    if _CRC.unpack_from(data, offset + _RECORD.size)[0] != zlib.crc32(header, salt):
         return None
-    magic, record_type, length, sequence, payload_crc = _RECORD.unpack(head)
+    magic, record_type, length, sequence, payload_crc = _RECORD.unpack(header)
     if magic != RECORD_MAGIC:
         return None
     return RecordHeader(record_type, length, sequence, payload_crc)
@@ -207,34 +209,34 @@ class SegmentFile:
     last_index: int
 
 
-def segment_path(directory: Path, number: int) -> Path:
+def get_segment_path(directory: Path, number: int) -> Path:
     """Return the path of a segment. While the segment is being created, the suffix is `.new`."""
     return directory / f"{number:020d}.log"
 
 
-def forget_from(index: int, segments: Sequence[SegmentFile]) -> bool:
+def invalidate_entries_from(index: int, segments: Sequence[SegmentFile]) -> bool:
     """Record that the entries of `segments` from `index` on were replaced. Return whether there were any."""
-    found = False
+    any_replaced = False
     for segment in segments:
         if segment.last_index >= index:
             segment.last_index = index - 1
-            found = True
-    return found
+            any_replaced = True
+    return any_replaced
 
 
 def write_segment(directory: Path, header: SegmentHeader, state: LogState, disk: Disk) -> SegmentFile:
     """Create a segment that starts with `state`. After a crash it is complete or absent."""
-    path = segment_path(directory, header.number)
-    fresh = path.with_suffix(".new")
-    disk.remove(fresh)
-    data = header.encode() + encode_record(STATE, header.first_sequence, state.encode(), header.salt)
-    descriptor = disk.create(fresh)
+    path = get_segment_path(directory, header.number)
+    temporary_path = path.with_suffix(".new")
+    disk.remove(temporary_path)
+    data = header.encode() + encode_record(STATE_RECORD, header.first_sequence, state.encode(), header.salt)
+    descriptor = disk.create(temporary_path)
     try:
-        disk.write(descriptor, data, fresh)
-        disk.sync(descriptor, fresh)
+        disk.write(descriptor, data, temporary_path)
+        disk.sync(descriptor, temporary_path)
     finally:
         disk.close(descriptor)
-    disk.rename(fresh, path)
+    disk.rename(temporary_path, path)
     return SegmentFile(header.number, path, len(data), 0)
 
 
@@ -246,7 +248,7 @@ def initialise_log(
     voters: Sequence[int],
     learners: Sequence[int] = (),
     disk: Disk | None = None,
-    new_salt: Salt = random_salt,
+    new_salt: SaltGenerator = generate_salt,
 ) -> None:
     """Write the log of a new cluster. Its first entry will have the index `index` + 1.
 
@@ -278,7 +280,7 @@ class DurableLog:
         salt: int,
         disk: Disk,
         segment_bytes: int = SEGMENT_BYTES,
-        new_salt: Salt = random_salt,
+        new_salt: SaltGenerator = generate_salt,
     ) -> None:
         self._directory = directory
         self.state = state
@@ -303,32 +305,32 @@ class DurableLog:
         If the log already has an entry with the first new index, that entry and all later ones are replaced.
         """
         if self._segments[-1].size >= self._segment_bytes:
-            self._roll(self.state)
-        self._write(APPEND, encode_append(hard_state, entries))
+            self._start_new_segment(self.state)
+        self._write_record(APPEND_RECORD, encode_append(hard_state, entries))
         self.state = replace(self.state, hard_state=hard_state)
         if entries:
-            if forget_from(entries[0].index, self._segments):
-                self.drop_covered()
+            if invalidate_entries_from(entries[0].index, self._segments):
+                self.remove_compacted_segments()
             self._segments[-1].last_index = entries[-1].index
 
     def reset(self, state: LogState) -> None:
         """Restart the log after a state transfer: `state` replaces everything before it."""
-        self._roll(replace(state, discard=True))
+        self._start_new_segment(replace(state, discard=True))
         self.state = replace(state, discard=False)
-        self._drop(len(self._segments) - 1)
+        self._remove_oldest_segments(len(self._segments) - 1)
 
-    def compactable(self, up_to: int, keep_bytes: int) -> int:
+    def find_compaction_index(self, max_index: int, keep_bytes: int) -> int:
         """Return the index up to which whole segments can be removed, or 0.
 
-        The index is at most `up_to`, and at least `keep_bytes` of log remain.
+        The index is at most `max_index`, and at least `keep_bytes` of log remain.
         """
-        left, found = self.size, 0
+        remaining_bytes, compaction_index = self.size, 0
         for segment in self._segments[:-1]:
-            left -= segment.size
-            if segment.last_index > up_to or left < keep_bytes:
+            remaining_bytes -= segment.size
+            if segment.last_index > max_index or remaining_bytes < keep_bytes:
                 break
-            found = max(found, segment.last_index)
-        return found if found > self.state.base.index else 0
+            compaction_index = max(compaction_index, segment.last_index)
+        return compaction_index if compaction_index > self.state.base.index else 0
 
     def compact(self, base: LogPosition) -> None:
         """Drop the entries up to `base`, and remove the segments that hold no later entries."""
@@ -336,17 +338,17 @@ class DurableLog:
         # The stored commit index may be outdated. Entries that are dropped were committed.
         hard_state = hard_state._replace(commit=max(hard_state.commit, base.index))
         self.state = replace(self.state, base=base, hard_state=hard_state)
-        self._write(STATE, self.state.encode())
-        self.drop_covered()
+        self._write_record(STATE_RECORD, self.state.encode())
+        self.remove_compacted_segments()
 
-    def drop_covered(self) -> None:
+    def remove_compacted_segments(self) -> None:
         """Remove the oldest segments that hold no entry after the base."""
-        covered = 0
+        count = 0
         for segment in self._segments[:-1]:
             if segment.last_index > self.state.base.index:
                 break
-            covered += 1
-        self._drop(covered)
+            count += 1
+        self._remove_oldest_segments(count)
 
     def sync(self) -> None:
         """Make the last segment and all file names durable."""
@@ -357,7 +359,7 @@ class DurableLog:
         """Close the file. Everything is on disk already."""
         self._disk.close(self._descriptor)
 
-    def _write(self, record_type: int, payload: bytes) -> None:
+    def _write_record(self, record_type: int, payload: bytes) -> None:
         active = self._segments[-1]
         data = encode_record(record_type, self._sequence, payload, self._salt)
         self._disk.write(self._descriptor, data, active.path)
@@ -366,18 +368,18 @@ class DurableLog:
         active.size += len(data)
         self.size += len(data)
 
-    def _roll(self, state: LogState) -> None:
+    def _start_new_segment(self, state: LogState) -> None:
         salt = self._new_salt()
         header = SegmentHeader(self._segments[-1].number + 1, self._sequence, salt)
-        fresh = write_segment(self._directory, header, state, self._disk)
+        segment = write_segment(self._directory, header, state, self._disk)
         self._disk.close(self._descriptor)
-        self._descriptor = self._disk.open(fresh.path)
-        self._segments.append(fresh)
-        self.size += fresh.size
+        self._descriptor = self._disk.open(segment.path)
+        self._segments.append(segment)
+        self.size += segment.size
         self._sequence += 1
         self._salt = salt
 
-    def _drop(self, count: int) -> None:
+    def _remove_oldest_segments(self, count: int) -> None:
         # Remove the oldest first, so that the remaining segments are consecutive after a crash.
         for segment in self._segments[:count]:
             self._disk.remove(segment.path)
@@ -404,44 +406,52 @@ class LogRetention:
         self._sent: dict[int, int] = {}
         self._installed: dict[int, int] = {}
 
-    def made(self, index: int) -> None:
+    def add_checkpoint(self, index: int) -> None:
         """Add a checkpoint."""
         self._checkpoints.add(index)
 
-    def gone(self, index: int) -> None:
+    def remove_checkpoint(self, index: int) -> None:
         """Remove a checkpoint."""
         self._checkpoints.discard(index)
 
-    def sent(self, peer: int, index: int) -> None:
+    def record_checkpoint_sent(self, peer: int, index: int) -> None:
         """Record that a checkpoint is being sent to a follower."""
         self._sent[peer] = index
 
-    def arrived(self, peer: int) -> None:
+    def record_checkpoint_installed(self, peer: int) -> None:
         """Record that a follower has installed the checkpoint that it was sent."""
         if (index := self._sent.pop(peer, None)) is not None:
             self._installed[peer] = index
 
-    def limits(self, *, durable: int, first: int, followers: Mapping[int, int]) -> Sequence[tuple[int, int]]:
+    def compute_compaction_limits(
+        self, *, durable_index: int, first_index: int, match_indexes: Mapping[int, int]
+    ) -> Sequence[tuple[int, int]]:
         """Return pairs: an index up to which entries may be dropped, and how many bytes of log must then remain.
 
         Args:
-            durable: the last index that is durable in the store of this node.
-            first: the index of the first entry in the log.
-            followers: the last index of each follower that is heard from.
+            durable_index: the last index that is durable in the store of this node.
+            first_index: the index of the first entry in the log.
+            match_indexes: the last index of each follower that is heard from.
         """
-        self._installed = {peer: index for peer, index in self._installed.items() if followers.get(peer, index) < index}
+        self._installed = {
+            peer: index for peer, index in self._installed.items() if match_indexes.get(peer, index) < index
+        }
         # A follower that needs entries before the first one cannot catch up from the log, so the log is not kept for
         # it.
-        catching_up = min(
-            [durable, *self._installed.values(), *(one for one in followers.values() if one >= first - 1)]
+        catch_up_index = min(
+            [
+                durable_index,
+                *self._installed.values(),
+                *(match_index for match_index in match_indexes.values() if match_index >= first_index - 1),
+            ]
         )
         options = self._options
         return (
-            (min([catching_up, *self._checkpoints]), options.keep_bytes),
-            (catching_up, options.checkpoint_hold_bytes),
-            (durable, options.hold_bytes),
+            (min([catch_up_index, *self._checkpoints]), options.keep_bytes),
+            (catch_up_index, options.checkpoint_hold_bytes),
+            (durable_index, options.hold_bytes),
         )
 
-    def passed(self, index: int) -> set[int]:
-        """Return the checkpoints that become useless if the log is compacted up to `index`."""
-        return {one for one in self._checkpoints if one < index}
+    def find_obsolete_checkpoints(self, compaction_index: int) -> set[int]:
+        """Return the checkpoints that become useless if the log is compacted up to `compaction_index`."""
+        return {checkpoint_index for checkpoint_index in self._checkpoints if checkpoint_index < compaction_index}

@@ -1,7 +1,7 @@
 """How a change of the members takes effect.
 
 `CoreMembership` applies the replicated membership to the Raft core, on the Raft thread. The membership in the store is
-the authority. `Departure` decides when a removed node may stop, on the event loop.
+the authority. `RemovalWatcher` decides when a removed node may stop, on the event loop.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from typing import NamedTuple
 import structlog
 
 from nodes.raft.log import DurableLog, HardState
-from quiesce._native import RaftCore
 from quiesce.v1.peer_pb2 import Membership, MembershipChange
+from quiesce_core._native import RaftCore
 
 _log = structlog.get_logger(__name__)
 
 
-class Configuration(NamedTuple):
+class RaftConfiguration(NamedTuple):
     """The ids of the voters, and of the learners, which receive the log but have no vote."""
 
     voters: list[int]
     learners: list[int]
 
 
-def configuration(membership: Membership) -> Configuration:
+def to_raft_configuration(membership: Membership) -> RaftConfiguration:
     """Return the core's configuration for a membership."""
     nodes = membership.nodes
-    return Configuration(
+    return RaftConfiguration(
         [node.node_id for node in nodes if not node.learner], [node.node_id for node in nodes if node.learner]
     )
 
 
-def kind_and_node(change: MembershipChange) -> tuple[str, int]:
+def parse_membership_change(change: MembershipChange) -> tuple[str, int]:
     """Return the kind of a change, as the core names it, and the node that it affects.
 
     Raises:
@@ -59,99 +59,99 @@ class CoreMembership:
         self._core = core
         self._log = log
         # Indexes of membership changes that were handed to the applier and are not reported as applied yet.
-        self._unsettled: deque[int] = deque()
+        self._pending_indexes: deque[int] = deque()
         # The last reported membership, and the index as of which it was reported.
-        self._heard_of = 0
-        self._known: Configuration | None = None
+        self._reported_index = 0
+        self._reported_configuration: RaftConfiguration | None = None
 
-    def delivered(self, index: int) -> None:
+    def record_pending_change(self, index: int) -> None:
         """Record that a membership change was handed to the applier.
 
         If an installed checkpoint covers it, it is skipped, because the applier does not report it.
         """
-        if index > self._heard_of:
-            self._unsettled.append(index)
+        if index > self._reported_index:
+            self._pending_indexes.append(index)
 
-    def settled(self, applied: int) -> int:
+    def limit_applied_index(self, applied_index: int) -> int:
         """Return the index up to which the core may count entries as applied.
 
         It stays below the first membership change that the core does not know yet.
         """
-        return min(applied, self._unsettled[0] - 1) if self._unsettled else applied
+        return min(applied_index, self._pending_indexes[0] - 1) if self._pending_indexes else applied_index
 
-    def follow(self, index: int, membership: Membership | None, hard_state: HardState) -> None:
+    def apply_membership(self, index: int, membership: Membership | None, hard_state: HardState) -> None:
         """Set the core's configuration to the membership as of `index`.
 
         The commit index that covers the change is written to disk first. After the change this node refuses a removed
         member, and that member stops forever. If this node forgot the change in a crash, it would need the vote of that
         member again.
         """
-        while self._unsettled and self._unsettled[0] <= index:
-            self._unsettled.popleft()
-        self._heard_of = max(self._heard_of, index)
+        while self._pending_indexes and self._pending_indexes[0] <= index:
+            self._pending_indexes.popleft()
+        self._reported_index = max(self._reported_index, index)
         if membership is not None:
-            self._known = configuration(membership)
-            self._configure(hard_state)
+            self._reported_configuration = to_raft_configuration(membership)
+            self._reconfigure_core(hard_state)
 
-    def restored(self, index: int, hard_state: HardState) -> None:
+    def reconfigure_after_state_transfer(self, index: int, hard_state: HardState) -> None:
         """Correct the core's configuration after a state transfer: the state may be newer than its message."""
-        if index < self._heard_of:
-            self._configure(hard_state)
+        if index < self._reported_index:
+            self._reconfigure_core(hard_state)
 
-    def at_checkpoint(self, membership: Membership | None) -> Configuration:
+    def get_checkpoint_configuration(self, membership: Membership | None) -> RaftConfiguration:
         """Return the configuration at a checkpoint. Without a replicated membership, nothing has changed yet."""
-        return self._current() if membership is None else configuration(membership)
+        return self._get_core_configuration() if membership is None else to_raft_configuration(membership)
 
-    def _configure(self, hard_state: HardState) -> None:
-        if self._known is not None and self._known != self._current():
+    def _reconfigure_core(self, hard_state: HardState) -> None:
+        if self._reported_configuration is not None and self._reported_configuration != self._get_core_configuration():
             self._log.append(hard_state, [])
-            self._core.configure(*self._known)
+            self._core.configure(*self._reported_configuration)
 
-    def _current(self) -> Configuration:
+    def _get_core_configuration(self) -> RaftConfiguration:
         status = self._core.status()
-        return Configuration(status.voters, status.learners)
+        return RaftConfiguration(status.voters, status.learners)
 
 
-class Departure:
+class RemovalWatcher:
     """Waits until a majority of the other voters refuses this node, which shows that they know of its removal.
 
     Until then its vote may be needed. A node that does not know that the removal is committed still counts this node as
-    a voter. If there were two or four voters, the others could not elect a leader without it. `patience_s` limits the
+    a voter. If there were two or four voters, the others could not elect a leader without it. `timeout_s` limits the
     wait, because the other nodes may be gone too.
     """
 
     def __init__(
         self,
         *,
-        others: Callable[[], Collection[int]],
+        get_other_voters: Callable[[], Collection[int]],
         probe: Callable[[], None],
         on_removed: Callable[[], None],
-        patience_s: float,
-        every_s: float = 0.5,
+        timeout_s: float,
+        interval_s: float = 0.5,
     ) -> None:
-        self._others = others
+        self._get_other_voters = get_other_voters
         self._probe = probe
         self._on_removed = on_removed
-        self._patience_s = patience_s
-        self._every_s = every_s
+        self._timeout_s = timeout_s
+        self._interval_s = interval_s
         self._refused_by: set[int] = set()
         self._task: asyncio.Task[None] | None = None
 
     @property
-    def begun(self) -> bool:
+    def started(self) -> bool:
         """Whether this node knows that it was removed."""
         return self._task is not None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start to wait, because this node was removed."""
         if self._task is None:
             _log.warning("this node was removed from the cluster")
-            self._task = asyncio.create_task(self._wait(), name="departure")
+            self._task = asyncio.create_task(self._await_removal_confirmation(), name="departure")
 
-    def refused_by(self, node: int) -> None:
+    def record_refusal(self, node: int) -> None:
         """Record that a peer refuses this node because it was removed."""
         self._refused_by.add(node)
-        self.begin()
+        self.start()
 
     async def stop(self) -> None:
         """Cancel the wait."""
@@ -159,19 +159,19 @@ class Departure:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _wait(self) -> None:
-        deadline = asyncio.get_running_loop().time() + self._patience_s
-        while not self._enough():
-            left = deadline - asyncio.get_running_loop().time()
-            if left <= 0:
+    async def _await_removal_confirmation(self) -> None:
+        deadline = asyncio.get_running_loop().time() + self._timeout_s
+        while not self._has_majority_refused():
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 _log.warning(
                     "stopping, but some nodes did not confirm the removal", refused_by=sorted(self._refused_by)
                 )
                 break
             self._probe()
-            await asyncio.sleep(min(self._every_s, left))
+            await asyncio.sleep(min(self._interval_s, remaining_s))
         self._on_removed()
 
-    def _enough(self) -> bool:
-        others = self._others()
-        return 2 * len(self._refused_by.intersection(others)) > len(others)
+    def _has_majority_refused(self) -> bool:
+        other_voters = self._get_other_voters()
+        return 2 * len(self._refused_by.intersection(other_voters)) > len(other_voters)

@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, cast
 
-from nodes.raft.applier import Applier, CheckpointMade, CommittedEntry
+from nodes.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from nodes.raft.log import DurableLog, HardState, LogPosition, LogRetention, LogState, StoredEntry
 from nodes.raft.membership import CoreMembership
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.read_barriers import ReadBarriers
-from quiesce._native import LightReady, RaftCore, Ready, Status, snapshot_members
 from quiesce.errors import LogRolledBack, MembershipChanging, OutcomeUnknown, Overloaded, QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
 from quiesce.v1.peer_pb2 import Membership
+from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
 
 
 class Proposal(NamedTuple):
@@ -43,40 +43,41 @@ class PeerMessages(NamedTuple):
 
 
 class WaitingReader(NamedTuple):
-    """A reader that waits for a read barrier. `Effects.release` gets it back."""
+    """A reader that waits for a read barrier. `RaftEffects.release_readers` gets it back."""
 
     reader: object
 
 
-Event = Proposal | PeerMessages | WaitingReader | Callable[[], None]
+RaftEvent = Proposal | PeerMessages | WaitingReader | Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Effects:
+class RaftEffects:
     """What a Raft node requests outside its thread. No function may block."""
 
     # Send messages: (node, message), in order for each node. Any message may be lost.
     send: Callable[[list[tuple[int, bytes]]], None]
-    # Send a node the checkpoint of an index, with the Raft message that belongs to it. `checkpoint_sent` must follow.
+    # Send a node the checkpoint of an index, with the Raft message that belongs to it. `on_checkpoint_sent` must
+    # follow.
     send_checkpoint: Callable[[int, int, bytes], None]
-    # Make a checkpoint. `checkpoint_made` or `checkpoint_gone` must follow.
-    make_checkpoint: Callable[[], None]
+    # Make a checkpoint. `on_checkpoint_created` or `on_checkpoint_removed` must follow.
+    create_checkpoint: Callable[[], None]
     # Stop sending the checkpoint of an index and release it: the log no longer has the entries that follow it.
     supersede_checkpoint: Callable[[int], None]
     # Remove the directory of a received checkpoint.
-    discard: Callable[[Path], None]
+    discard_checkpoint: Callable[[Path], None]
     # Reject proposals that were not applied and never will be. The error names the leader.
-    refuse: Callable[[list[int]], None]
+    refuse_proposals: Callable[[list[int]], None]
     # Fail proposals with an error.
-    fail: Callable[[list[int], QuiesceError], None]
+    fail_proposals: Callable[[list[int], QuiesceError], None]
     # Release readers, because an index is applied.
-    release: Callable[[Sequence[object], int], None]
+    release_readers: Callable[[Sequence[object], int], None]
     # Report that the role, the term or the leader has changed.
-    leader_changed: Callable[[], None]
+    on_leader_changed: Callable[[], None]
     # Send something to every peer, to learn whether it refuses this node.
-    probe: Callable[[], None]
-    # Ask a leader how much of the log this node has acknowledged. `check_acknowledged` gets the answer.
-    ask_acknowledged: Callable[[int], None]
+    probe_peers: Callable[[], None]
+    # Ask a leader how much of the log this node has acknowledged. `check_log_has_acknowledged_entries` gets the answer.
+    query_acknowledged_index: Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +89,7 @@ class PeerProgress:
     # A learner receives the log but has no vote.
     learner: bool = False
     # The tick of the last message from the node. -1: none.
-    heard_tick: int = -1
+    last_contact_tick: int = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,10 +131,10 @@ class RaftNode:
         core: RaftCore,
         log: DurableLog,
         applier: Applier,
-        effects: Effects,
+        effects: RaftEffects,
         post: Callable[[Callable[[], None]], None],
         options: ConsensusOptions,
-        context: Callable[[], bytes],
+        new_read_context: Callable[[], bytes],
     ) -> None:
         self.node_id = node_id
         self.core = core
@@ -149,29 +150,29 @@ class RaftNode:
         # Proposals that are not in the log yet. They gather while earlier ones are replicated.
         self._waiting: list[Proposal] = []
         self._waiting_commands = self._waiting_bytes = 0
-        # Number and size of all commands that `_propose` has processed. `Consensus` subtracts them from those that it
-        # has put into the inbox, and limits the difference.
-        self.taken = self.taken_bytes = 0
+        # Number and size of all commands that `_append_waiting_proposals` has processed. `Consensus` subtracts them
+        # from those that it has put into the inbox, and limits the difference.
+        self.processed_commands = self.processed_bytes = 0
         # The tick of the last change of leader. None: this node leads, or there was no change.
-        self._orphaned_at: int | None = None
-        self._barriers = ReadBarriers(context, retry_ticks=2 * options.heartbeat_ticks)
+        self._leadership_lost_tick: int | None = None
+        self._barriers = ReadBarriers(new_read_context, retry_ticks=2 * options.heartbeat_ticks)
         # The last index that is committed, and the last one that the applier has received.
         self._committed = applier.applied
         self._delivered = applier.applied
         self._installing = False
         self._checkpointing = False
         self._retention = LogRetention(options)
-        self._asking_durable = False
+        self._sync_requested = False
         # What a leader claims that this node has acknowledged, and the last index of the log at that time.
         self._claimed = [0, 0]
         # Above this size the log is checked at the next tick.
-        self._alarm = options.compact_bytes
+        self._size_check_threshold = options.compact_bytes
         # The tick of the last message from each node.
-        self._heard: dict[int, int] = {}
+        self._last_contact_ticks: dict[int, int] = {}
         # The status of the core for other threads. It is replaced as a whole.
         self.status: Status = core.status()
 
-    def take(self, events: Sequence[Event]) -> None:
+    def process_events(self, events: Sequence[RaftEvent]) -> None:
         """Process the events since the last call, and carry out all their effects."""
         barriers: list[bytes] = []
         for event in events:
@@ -181,37 +182,37 @@ class RaftNode:
                     self._waiting_commands += event.commands
                     self._waiting_bytes += len(event.data)
                 case PeerMessages():
-                    self._heard[event.sender] = self._ticks
-                    self._step(event.sender, event.messages)
+                    self._last_contact_ticks[event.sender] = self._ticks
+                    self._step_peer_messages(event.sender, event.messages)
                 case WaitingReader():
-                    barriers.append(self._barriers.begin(event.reader, self._ticks))
+                    barriers.append(self._barriers.begin_round(event.reader, self._ticks))
                 case _:
                     event()
         if barriers:
             self.core.read_index(barriers)
-        self._advance()
-        if self._waiting and not self._gathers():
-            self._propose()
-            self._advance()
+        self._advance_core()
+        if self._waiting and not self._should_batch_proposals():
+            self._append_waiting_proposals()
+            self._advance_core()
         if self._barriers.ready:
-            self._release()
+            self._release_readers()
         if not self._checkpointing and self.core.snapshot_wanted() is not None:
             self._checkpointing = True
-            self._effects.make_checkpoint()
+            self._effects.create_checkpoint()
 
     def tick(self) -> None:
         """Advance the clock by one tick."""
         self._ticks += 1
         # While the core considers a membership change unapplied, it starts no election and accepts no further change.
-        self._report_applied()
+        self._report_applied_index()
         self.core.tick()
-        if self._ticks % self._options.heartbeat_ticks == 0 and self._begins_cluster():
+        if self._ticks % self._options.heartbeat_ticks == 0 and self._should_start_first_election():
             self.core.campaign()
-        if overdue := self._barriers.overdue(self._ticks):
+        if overdue := self._barriers.renew_overdue_rounds(self._ticks):
             self.core.read_index(overdue)
-        self.take(())
-        self._fail_orphans()
-        if self._ticks % self._options.election_ticks == 0 or self.log.size > self._alarm:
+        self.process_events(())
+        self._fail_orphaned_proposals()
+        if self._ticks % self._options.election_ticks == 0 or self.log.size > self._size_check_threshold:
             self._check_log_size()
         if self._ticks % self._options.election_ticks == 0:
             self._probe_if_silent()
@@ -219,82 +220,84 @@ class RaftNode:
 
     # --- from a proposal to the applier
 
-    def _gathers(self) -> bool:
+    def _should_batch_proposals(self) -> bool:
         """Return whether the waiting proposals wait for more (group commit).
 
         An entry costs each node a message and an fsync, whatever it contains. So proposals gather while an entry of
         this leader is on its way to a majority, unless they would fill an entry. A lone proposal never waits.
         """
         return (
-            self._appended.last_of(self.status.term) > self._committed
+            self._appended.get_last_index_in_term(self.status.term) > self._committed
             and self.status.role == NODE_ROLE_LEADER
             and self._waiting_bytes < self._options.entry_bytes
             and self._waiting_commands < self._options.entry_commands
         )
 
-    def _propose(self) -> None:
-        """Append the waiting proposals to the log of the core, or refuse them. `_handle` writes them to disk."""
+    def _append_waiting_proposals(self) -> None:
+        """Append the waiting proposals to the log of the core, or refuse them. `_handle_ready` writes them to disk."""
         proposals = self._waiting
         if self.log.size > self._options.memory_bytes:
             error = Overloaded(node_id=self.node_id, waiting=len(proposals), retry_ms=500)
-            self._fail([proposal.proposal_id for proposal in proposals], error)
+            self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
-            packed = pack(proposals, commands=self._options.entry_commands, size=self._options.entry_bytes)
+            packed = pack_proposals(
+                proposals, max_commands=self._options.entry_commands, max_bytes=self._options.entry_bytes
+            )
             appended = self.core.propose([entry.data for entry in packed])
             if appended is not None:
-                first, term = appended
-                for index, entry in enumerate(packed, first):
+                first_index, term = appended
+                for index, entry in enumerate(packed, first_index):
                     self._appended.add(index, term, entry.proposal_ids)
             elif (status := self.core.status()).role == NODE_ROLE_LEADER and status.transferee:
                 # The transfer ends within an election timeout, whether it succeeds or not.
                 return
             else:
-                self._effects.refuse([proposal.proposal_id for proposal in proposals])
-        self.taken += self._waiting_commands
-        self.taken_bytes += self._waiting_bytes
+                self._effects.refuse_proposals([proposal.proposal_id for proposal in proposals])
+        self.processed_commands += self._waiting_commands
+        self.processed_bytes += self._waiting_bytes
         self._waiting, self._waiting_commands, self._waiting_bytes = [], 0, 0
 
-    def _advance(self) -> None:
+    def _advance_core(self) -> None:
         """Carry out what the core wants, and pass committed entries on."""
         leader_changed = False
         while (ready := self.core.ready()) is not None:
             leader_changed |= ready.soft_state is not None
-            self._handle(ready)
+            self._handle_ready(ready)
         if leader_changed:
-            self._leader_changed()
+            self._on_leader_changed()
         if self._delivered < self._committed:
-            self._deliver()
+            self._deliver_committed_entries()
 
-    def _handle(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         """Write what the core wants to be durable, and send its messages."""
         # A single voter becomes leader at the moment it starts an election. If it sent messages before the new term is
         # on disk, it could lead the same term again after a crash. Then a learner could get two different entries with
         # the same index and term.
         new_term = ready.hard_state is not None and ready.hard_state[0] != self._hard_state.term
         if ready.commit_first or new_term:
-            self._write(ready)
-            self._send(ready)
+            self._persist_ready(ready)
+            self._send_messages(ready)
         else:
             # A leader may send its appends before its own write ends: it acknowledges its own entries only after
             # `advance`.
-            self._send(ready)
-            self._write(ready)
+            self._send_messages(ready)
+            self._persist_ready(ready)
         if ready.persisted_messages:
             self._effects.send(ready.persisted_messages)
         for index, context in ready.read_states:
-            self._barriers.answered(context, index)
-        light = self.core.advance()
-        if light.commit is not None:
-            self._hard_state = self._hard_state._replace(commit=light.commit)
-            if light.commit_first:
+            self._barriers.record_read_index(context, index)
+        light_ready = self.core.advance()
+        if light_ready.commit is not None:
+            self._hard_state = self._hard_state._replace(commit=light_ready.commit)
+            if light_ready.commit_first:
                 self.log.append(self._hard_state, [])
-        if light.messages or light.snapshots:
-            self._send(light)
-        self._committed = max(self._committed, ready.committed, light.committed)
+        if light_ready.messages or light_ready.snapshots:
+            self._send_messages(light_ready)
+        self._committed = max(self._committed, ready.committed, light_ready.committed)
         if ready.snapshot is not None:
-            self._membership.restored(ready.snapshot[0], self._hard_state)
+            self._membership.reconfigure_after_state_transfer(ready.snapshot[0], self._hard_state)
 
-    def _write(self, ready: Ready) -> None:
+    def _persist_ready(self, ready: Ready) -> None:
         if ready.hard_state is not None:
             self._hard_state = HardState(*ready.hard_state)
         if ready.snapshot is not None:
@@ -303,58 +306,58 @@ class RaftNode:
         if ready.entries or ((ready.must_sync or ready.commit_first) and ready.snapshot is None):
             self.log.append(self._hard_state, [StoredEntry(*entry) for entry in ready.entries])
 
-    def _send(self, ready: Ready | LightReady) -> None:
+    def _send_messages(self, ready: Ready | LightReady) -> None:
         if ready.messages:
             self._effects.send(ready.messages)
-        for to, index, message in ready.snapshots:
-            self._retention.sent(to, index)
-            self._effects.send_checkpoint(to, index, message)
+        for peer_id, index, message in ready.snapshots:
+            self._retention.record_checkpoint_sent(peer_id, index)
+            self._effects.send_checkpoint(peer_id, index, message)
 
-    def _deliver(self) -> None:
+    def _deliver_committed_entries(self) -> None:
         """Pass committed entries to the applier, as far as its queue allows."""
-        while self._delivered < self._committed and self._applier.accepts_entries():
-            found = self.core.entries(self._delivered + 1, self._committed + 1, MEBIBYTE)
-            entries = [CommittedEntry(*entry) for entry in found]
-            if lost := self._appended.committed(entries):
-                self._effects.refuse(lost)
+        while self._delivered < self._committed and self._applier.can_accept_entries():
+            raw_entries = self.core.entries(self._delivered + 1, self._committed + 1, MEBIBYTE)
+            entries = [CommittedEntry(*entry) for entry in raw_entries]
+            if lost_ids := self._appended.pop_lost_proposals(entries):
+                self._effects.refuse_proposals(lost_ids)
             size = 0
             for entry in entries:
                 size += len(entry.data)
                 if entry.changes_members:
-                    self._membership.delivered(entry.index)
+                    self._membership.record_pending_change(entry.index)
             self._applier.submit(entries, size)
             self._delivered = entries[-1].index
 
-    def _release(self) -> None:
+    def _release_readers(self) -> None:
         """Release the readers whose index is applied."""
         self._applier.wake_when_applied(self._barriers.ready[0][0])
         applied = self._applier.applied
-        if readers := self._barriers.applied(applied):
-            self._effects.release(readers, applied)
+        if readers := self._barriers.pop_ready_readers(applied):
+            self._effects.release_readers(readers, applied)
         self._applier.wake_when_applied(self._barriers.ready[0][0] if self._barriers.ready else None)
 
     # --- other events
 
-    def _step(self, sender: int, messages: list[bytes]) -> None:
-        log_is_full = self.log.size > self._options.memory_bytes and self._log_will_shrink()
+    def _step_peer_messages(self, sender: int, messages: list[bytes]) -> None:
+        log_is_full = self.log.size > self._options.memory_bytes and self._will_log_shrink()
         accepted = []
         for message in messages:
             # The leader sends dropped messages again.
-            if message.startswith(_APPEND_MESSAGE) and (log_is_full or not self._options.takes_append(len(message))):
+            if message.startswith(_APPEND_MESSAGE) and (log_is_full or not self._options.accepts_append(len(message))):
                 continue
             accepted.append(message)
         self.core.step(sender, accepted)
         if (claim := self.core.claim()) is not None:
             leader, *self._claimed = claim
-            self._effects.ask_acknowledged(leader)
+            self._effects.query_acknowledged_index(leader)
 
-    def _log_will_shrink(self) -> bool:
+    def _will_log_shrink(self) -> bool:
         """Return whether the log will shrink without new entries, because the store still has to catch up with it.
 
         Otherwise the rest of the log is not committed. Then the node must accept appends, although the log is full:
         only they can shorten it, by committing or replacing entries.
         """
-        return self._asking_durable or self._applier.applied < self._committed
+        return self._sync_requested or self._applier.applied < self._committed
 
     def change_membership(self, proposal_id: int, kind: str, node: int, data: bytes) -> None:
         """Append an entry that changes the membership.
@@ -363,78 +366,78 @@ class RaftNode:
         """
         status = self.core.status()
         if status.role == NODE_ROLE_LEADER and status.changing:
-            self._fail([proposal_id], MembershipChanging())
+            self._fail_proposals([proposal_id], MembershipChanging())
             return
         appended = self.core.propose_membership(kind, node, data)
         if appended is None:
-            self._effects.refuse([proposal_id])
+            self._effects.refuse_proposals([proposal_id])
             return
         self._appended.add(*appended, [proposal_id])
 
-    def checkpoint_sent(self, peer: int, arrived: bool) -> None:
+    def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
         """Process the result of sending a checkpoint."""
-        if arrived:
-            self._retention.arrived(peer)
-        self.core.report_snapshot(peer, arrived)
+        if installed:
+            self._retention.record_checkpoint_installed(peer)
+        self.core.report_snapshot(peer, installed)
 
-    def checkpoint_made(self, made: CheckpointMade) -> None:
+    def on_checkpoint_created(self, metadata: CheckpointMetadata) -> None:
         """Process the report that a checkpoint is ready to be sent."""
         self._checkpointing = False
-        self._retention.made(made.index)
-        voters, learners = self._membership.at_checkpoint(made.membership)
-        self.core.set_snapshot(made.index, made.term, b"", voters, learners)
+        self._retention.add_checkpoint(metadata.index)
+        voters, learners = self._membership.get_checkpoint_configuration(metadata.membership)
+        self.core.set_snapshot(metadata.index, metadata.term, b"", voters, learners)
 
-    def checkpoint_gone(self, index: int | None) -> None:
+    def on_checkpoint_removed(self, index: int | None) -> None:
         """Process the report that a checkpoint was removed. None: it could not be made."""
         if index is None:
             self._checkpointing = False
             return
-        self._retention.gone(index)
+        self._retention.remove_checkpoint(index)
         self.core.clear_snapshot()
 
-    def install(self, directory: Path, message: bytes, index: int, done: Callable[[bool], None]) -> None:
+    def install_checkpoint(self, directory: Path, message: bytes, index: int, on_done: Callable[[bool], None]) -> None:
         """Replace the state with a complete checkpoint that was received, then inform the core.
 
         The store comes first, the log second. After a crash in between, the store is ahead of its log. The next start
-        handles that (`recovery.fit_to_store`).
+        handles that (`recovery.align_log_with_store`).
         """
         if self._installing or self.node_id not in snapshot_members(message):
             # The core refuses a checkpoint whose members do not include this node. So the state must not be replaced
             # either.
-            self._effects.discard(directory)
-            done(False)
+            self._effects.discard_checkpoint(directory)
+            on_done(False)
             return
         if index <= max(self._committed, self._applier.applied):
             self.core.restore(message)
-            self._effects.discard(directory)
-            done(True)
+            self._effects.discard_checkpoint(directory)
+            on_done(True)
             return
         self._installing = True
 
-        def installed() -> None:
+        def finish_installation() -> None:
             self._installing = False
             self._delivered = max(self._delivered, index)
-            self._fail(
-                self._appended.skipped(index),
+            self._fail_proposals(
+                self._appended.pop_proposals_through(index),
                 OutcomeUnknown(detail="the node received a newer state before it saw the result"),
             )
             self.core.restore(message)
-            self._effects.discard(directory)
-            done(True)
+            self._effects.discard_checkpoint(directory)
+            on_done(True)
 
-        self._applier.install(directory, lambda: self._post(installed))
+        self._applier.install_checkpoint(directory, lambda: self._post(finish_installation))
 
-    def membership_applied(self, index: int, membership: Membership | None) -> None:
+    def on_membership_applied(self, index: int, membership: Membership | None) -> None:
         """Process the membership as of the applied `index`.
 
         Called after every entry that was meant to change the membership, even if it was refused, and after any other
         change of the membership.
         """
-        self._membership.follow(index, membership, self._hard_state)
-        self._report_applied()
+        self._membership.apply_membership(index, membership, self._hard_state)
+        self._report_applied_index()
         self.update_status()
 
-    def check_acknowledged(self, leader: int, term: int, index: int) -> None:
+    def check_log_has_acknowledged_entries(self, leader: int, term: int, index: int) -> None:
         """Check that this log has the entries that this node has acknowledged, according to `leader`.
 
         A log becomes shorter only if a later leader replaces entries. So the answer proves nothing if `term` is older
@@ -445,30 +448,30 @@ class RaftNode:
         """
         status = self.core.status()
         # Since the claim, the leader may have sent missing entries again. So use the end of the log at that time.
-        claimed, last = self._claimed
-        if not last < claimed <= index:
-            last = status.last_index
-        if term >= status.term and index > last:
-            raise LogRolledBack(node_id=self.node_id, last=last, acknowledged=index, leader_id=leader)
+        claimed_index, last_index = self._claimed
+        if not last_index < claimed_index <= index:
+            last_index = status.last_index
+        if term >= status.term and index > last_index:
+            raise LogRolledBack(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
         self._claimed = [0, 0]
 
     # --- regular checks
 
-    def _leader_changed(self) -> None:
+    def _on_leader_changed(self) -> None:
         self.update_status()
-        leads = self.status.role == NODE_ROLE_LEADER
-        self._orphaned_at = None if leads else self._ticks
-        self._effects.leader_changed()
+        is_leader = self.status.role == NODE_ROLE_LEADER
+        self._leadership_lost_tick = None if is_leader else self._ticks
+        self._effects.on_leader_changed()
 
-    def _fail_orphans(self) -> None:
+    def _fail_orphaned_proposals(self) -> None:
         """Fail proposals from a lost leadership if their outcome stays unknown for too long."""
-        if self._orphaned_at is None or not self._appended:
+        if self._leadership_lost_tick is None or not self._appended:
             return
-        if (self._ticks - self._orphaned_at) * self._options.tick_ms >= self._options.orphan_grace_s * 1000:
+        if (self._ticks - self._leadership_lost_tick) * self._options.tick_ms >= self._options.orphan_grace_s * 1000:
             detail = f"node {self.node_id} lost leadership before a majority stored the write"
-            self._fail(self._appended.clear(), OutcomeUnknown(detail=detail))
+            self._fail_proposals(self._appended.clear(), OutcomeUnknown(detail=detail))
 
-    def _begins_cluster(self) -> bool:
+    def _should_start_first_election(self) -> bool:
         """Return whether this node should start the first election of a new cluster, without waiting for a timeout.
 
         A node that has never voted, with an empty log, may also be new in an existing cluster. Then the other nodes
@@ -478,14 +481,14 @@ class RaftNode:
         is_new = not status.vote and status.last_index < status.first_index
         return is_new and not status.leader and self.node_id == min(status.voters, default=0)
 
-    def _report_applied(self) -> None:
-        self.core.advance_apply_to(self._membership.settled(self._applier.applied))
+    def _report_applied_index(self) -> None:
+        self.core.advance_apply_to(self._membership.limit_applied_index(self._applier.applied))
 
     def _check_log_size(self) -> None:
-        self._alarm = max(self._alarm, self.log.size + self._options.segment_bytes)
-        if self.log.size > self._options.compact_bytes and not self._asking_durable:
-            self._asking_durable = True
-            self._applier.ask_durable(lambda index: self._post(lambda: self._compact(index)))
+        self._size_check_threshold = max(self._size_check_threshold, self.log.size + self._options.segment_bytes)
+        if self.log.size > self._options.compact_bytes and not self._sync_requested:
+            self._sync_requested = True
+            self._applier.request_sync(lambda index: self._post(lambda: self._compact_log(index)))
 
     def _probe_if_silent(self) -> None:
         """Send something to the peers if none of them sends anything.
@@ -493,34 +496,38 @@ class RaftNode:
         A voter would start an election and get answers, but a node without a vote cannot do that. The leader that
         removed it may have died before it could report the removal.
         """
-        if self.node_id not in self.status.voters and not any(self._hears(node) for node in self._heard):
-            self._effects.probe()
+        if self.node_id not in self.status.voters and not any(
+            self._is_peer_active(node) for node in self._last_contact_ticks
+        ):
+            self._effects.probe_peers()
 
-    def _compact(self, durable: int) -> None:
-        self._asking_durable = False
-        self._report_applied()
+    def _compact_log(self, durable_index: int) -> None:
+        self._sync_requested = False
+        self._report_applied_index()
         status = self.core.status()
-        heard = {node: match for node, match, _, _ in status.progress if self._hears(node)}
-        durable = min(durable, status.applied)
-        limits = self._retention.limits(durable=durable, first=status.first_index, followers=heard)
-        index = max(self.log.compactable(up_to, keep) for up_to, keep in limits)
+        match_indexes = {node: match for node, match, _, _ in status.progress if self._is_peer_active(node)}
+        durable_index = min(durable_index, status.applied)
+        limits = self._retention.compute_compaction_limits(
+            durable_index=durable_index, first_index=status.first_index, match_indexes=match_indexes
+        )
+        index = max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
         term = self.core.term_at(index) if index else None
         if term is not None:
             self.log.compact(LogPosition(index, term))
             self.core.compact(index)
-            for checkpoint in self._retention.passed(index):
-                self.checkpoint_gone(checkpoint)
+            for checkpoint in self._retention.find_obsolete_checkpoints(index):
+                self.on_checkpoint_removed(checkpoint)
                 self._effects.supersede_checkpoint(checkpoint)
-        self._alarm = max(self._options.compact_bytes, self.log.size) + self._options.segment_bytes
+        self._size_check_threshold = max(self._options.compact_bytes, self.log.size) + self._options.segment_bytes
 
-    def _fail(self, proposal_ids: list[int], error: QuiesceError) -> None:
+    def _fail_proposals(self, proposal_ids: list[int], error: QuiesceError) -> None:
         if proposal_ids:
-            self._effects.fail(proposal_ids, error)
+            self._effects.fail_proposals(proposal_ids, error)
 
-    def _hears(self, node: int) -> bool:
+    def _is_peer_active(self, node: int) -> bool:
         """Return whether another node has sent anything within an election timeout."""
-        heard = self._heard.get(node)
-        return heard is not None and self._ticks - heard <= self._options.election_ticks
+        last_contact_tick = self._last_contact_ticks.get(node)
+        return last_contact_tick is not None and self._ticks - last_contact_tick <= self._options.election_ticks
 
     def update_status(self) -> None:
         """Update `status`, which other threads read."""
@@ -528,34 +535,34 @@ class RaftNode:
 
     # --- for other threads
 
-    def describe(self, *, removed: Collection[int] = ()) -> ConsensusStatus:
+    def build_status(self, *, removed: Collection[int] = ()) -> ConsensusStatus:
         """Return the status, which is up to one tick old. `removed` are the ids of removed nodes."""
-        seen = self.status
+        status = self.status
         peers = {
             node: PeerProgress(
                 match=match,
-                active=node == self.node_id or self._hears(node),
-                learner=node in seen.learners,
-                heard_tick=self._heard.get(node, -1),
+                active=node == self.node_id or self._is_peer_active(node),
+                learner=node in status.learners,
+                last_contact_tick=self._last_contact_ticks.get(node, -1),
             )
-            for node, match, _, _ in seen.progress
+            for node, match, _, _ in status.progress
         }
         return ConsensusStatus(
-            role=cast("NodeRole.ValueType", seen.role),
-            term=seen.term,
-            leader_id=0 if seen.leader in removed else seen.leader,
-            commit_index=seen.commit,
+            role=cast("NodeRole.ValueType", status.role),
+            term=status.term,
+            leader_id=0 if status.leader in removed else status.leader,
+            commit_index=status.commit,
             applied_index=self._applier.applied,
-            first_index=seen.first_index,
-            last_index=seen.last_index,
+            first_index=status.first_index,
+            last_index=status.last_index,
             log_bytes=self.log.size,
             tick=self._ticks,
-            voters=seen.voters,
-            learners=seen.learners,
+            voters=status.voters,
+            learners=status.learners,
             peers=peers,
         )
 
-    def acknowledged_by(self, node: int) -> tuple[int, int]:
+    def get_acknowledged_position(self, node: int) -> tuple[int, int]:
         """Return the term in which this node leads, and the last index that `node` acknowledged. Any thread.
 
         Returns (0, 0) if this node is not the leader.
@@ -563,7 +570,7 @@ class RaftNode:
         status = self.status
         if status.role != NODE_ROLE_LEADER:
             return 0, 0
-        return status.term, next((match for one, match, _, _ in status.progress if one == node), 0)
+        return status.term, next((match for peer_id, match, _, _ in status.progress if peer_id == node), 0)
 
 
 class PackedEntry(NamedTuple):
@@ -573,24 +580,24 @@ class PackedEntry(NamedTuple):
     proposal_ids: list[int]
 
 
-def pack(proposals: Iterable[Proposal], *, commands: int, size: int) -> list[PackedEntry]:
-    """Pack proposals into entries of at most `commands` commands and `size` bytes.
+def pack_proposals(proposals: Iterable[Proposal], *, max_commands: int, max_bytes: int) -> list[PackedEntry]:
+    """Pack proposals into entries of at most `max_commands` commands and `max_bytes` bytes.
 
     A larger proposal gets its own entry.
     """
     packed: list[PackedEntry] = []
     parts: list[bytes] = []
     ids: list[int] = []
-    number = filled = 0
+    command_count = entry_bytes = 0
     for proposal in proposals:
-        if ids and (number + proposal.commands > commands or filled + len(proposal.data) > size):
+        if ids and (command_count + proposal.commands > max_commands or entry_bytes + len(proposal.data) > max_bytes):
             packed.append(PackedEntry(b"".join(parts), ids))
-            parts, ids, number, filled = [], [], 0, 0
+            parts, ids, command_count, entry_bytes = [], [], 0, 0
         # Encoded messages can be concatenated: the result has the commands of both.
         parts.append(proposal.data)
         ids.append(proposal.proposal_id)
-        number += proposal.commands
-        filled += len(proposal.data)
+        command_count += proposal.commands
+        entry_bytes += len(proposal.data)
     if ids:
         packed.append(PackedEntry(b"".join(parts), ids))
     return packed
@@ -610,7 +617,7 @@ class AppendedProposals:
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def last_of(self, term: int) -> int:
+    def get_last_index_in_term(self, term: int) -> int:
         """Return the index of the last entry if it is of `term`, or 0. Others may never be committed."""
         return self._entries[-1][0] if self._entries and self._entries[-1][1] == term else 0
 
@@ -618,26 +625,26 @@ class AppendedProposals:
         """Add an appended entry."""
         bisect.insort(self._entries, (index, term, proposal_ids))
 
-    def committed(self, entries: Sequence[CommittedEntry]) -> list[int]:
+    def pop_lost_proposals(self, committed_entries: Sequence[CommittedEntry]) -> list[int]:
         """Remove the entries that were committed. Return the ids of proposals that were replaced by other entries."""
-        first = entries[0].index
-        lost: list[int] = []
-        for index, term, proposal_ids in self._pop(entries[-1].index):
-            if index < first or entries[index - first].term != term:
-                lost += proposal_ids
-        return lost
+        first_index = committed_entries[0].index
+        lost_ids: list[int] = []
+        for index, term, proposal_ids in self._pop_entries_through(committed_entries[-1].index):
+            if index < first_index or committed_entries[index - first_index].term != term:
+                lost_ids += proposal_ids
+        return lost_ids
 
-    def skipped(self, index: int) -> list[int]:
+    def pop_proposals_through(self, index: int) -> list[int]:
         """Remove the entries up to `index` after a state transfer hid their outcomes. Return their proposal ids."""
-        return [proposal_id for _, _, proposal_ids in self._pop(index) for proposal_id in proposal_ids]
+        return [proposal_id for _, _, proposal_ids in self._pop_entries_through(index) for proposal_id in proposal_ids]
 
     def clear(self) -> list[int]:
         """Remove all entries. Return their proposal ids."""
-        return self.skipped(self._entries[-1][0]) if self._entries else []
+        return self.pop_proposals_through(self._entries[-1][0]) if self._entries else []
 
-    def _pop(self, up_to: int) -> list[tuple[int, int, list[int]]]:
+    def _pop_entries_through(self, last_index: int) -> list[tuple[int, int, list[int]]]:
         count = 0
-        while count < len(self._entries) and self._entries[count][0] <= up_to:
+        while count < len(self._entries) and self._entries[count][0] <= last_index:
             count += 1
         popped = self._entries[:count]
         del self._entries[:count]
@@ -655,15 +662,15 @@ class RaftThread:
     def __init__(self, options: ConsensusOptions) -> None:
         self._options = options
         # Any thread may put events into it.
-        self.inbox: queue.SimpleQueue[Event] = queue.SimpleQueue()
+        self.inbox: queue.SimpleQueue[RaftEvent] = queue.SimpleQueue()
         # Total size of the peers' messages that were taken out of the inbox. `PeerService` limits those inside.
-        self.peer_bytes_taken = 0
+        self.peer_bytes_dequeued = 0
         self._stopping = False
         self._thread: threading.Thread | None = None
 
     def start(self, node: RaftNode) -> None:
         """Start the thread."""
-        self._thread = threading.Thread(target=self._run, args=(node,), name="quiesce-raft", daemon=True)
+        self._thread = threading.Thread(target=self._run_event_loop, args=(node,), name="quiesce-raft", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -675,38 +682,38 @@ class RaftThread:
 
     def wake(self) -> None:
         """Make the node run once, even without an event. Any thread may call it."""
-        self.inbox.put(_nothing)
+        self.inbox.put(_do_nothing)
 
-    def _run(self, node: RaftNode) -> None:
+    def _run_event_loop(self, node: RaftNode) -> None:
         clock = self._options.monotonic
-        interval = self._options.tick_ms / 1000
+        tick_s = self._options.tick_ms / 1000
         try:
-            next_tick = clock() + interval
+            next_tick = clock() + tick_s
             while not self._stopping:
-                events: list[Event] = []
+                events: list[RaftEvent] = []
                 wait_s = next_tick - clock()
                 try:
                     event = self.inbox.get(timeout=wait_s) if wait_s > 0 else self.inbox.get_nowait()
                     while True:
                         events.append(event)
                         if isinstance(event, PeerMessages):
-                            self.peer_bytes_taken += event.size
+                            self.peer_bytes_dequeued += event.size
                         if len(events) >= _MAX_EVENTS:
                             break
                         event = self.inbox.get_nowait()
                 except queue.Empty:
                     pass
                 if events:
-                    node.take(events)
+                    node.process_events(events)
                 now = clock()
                 if now >= next_tick:
                     node.tick()
                     # Missed ticks are not made up for: after a pause, a process must hear its peers before it starts an
                     # election.
-                    next_tick = max(next_tick + interval, now)
+                    next_tick = max(next_tick + tick_s, now)
         except BaseException as error:  # noqa: BLE001 - the core may be inconsistent, so the process must end
             self._options.on_fatal(error)
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     """Do nothing. Used as an event that wakes the thread."""

@@ -7,15 +7,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from nodes.raft.disk import Disk, end_process
+from nodes.raft.disk import Disk, exit_with_error
 from quiesce.limits import MEBIBYTE
 
 SEGMENT_BYTES = 16 * MEBIBYTE
 
-Salt = Callable[[], int]
+SaltGenerator = Callable[[], int]
 
 
-def random_salt() -> int:
+def generate_salt() -> int:
     """Return a random salt for a new segment of the log."""
     return secrets.randbits(32)
 
@@ -71,21 +71,21 @@ class ConsensusOptions:
     checkpoint_install_s: float = 600.0
 
     # A removed node waits at most this long until a majority of the others knows of its removal.
-    departure_s: float = 30.0
+    removal_timeout_s: float = 30.0
 
     # The highest command level that this node supports. It reports this to the other nodes.
     level: int = 0
     # Initial election priority. With equal logs, a node refuses its vote to a candidate of lower priority.
     priority: int = 0
     disk: Disk = field(default_factory=Disk)
-    new_salt: Salt = random_salt
+    new_salt: SaltGenerator = generate_salt
     # Whether the disk has free space for an append message of this size in bytes. If not, the message is dropped.
-    takes_append: Callable[[int], bool] = lambda _: True
+    accepts_append: Callable[[int], bool] = lambda _: True
     # Unix time in seconds.
     clock: Callable[[], float] = time.time
     monotonic: Callable[[], float] = time.monotonic
     # Called on any thread after an error that makes it unsafe to continue.
-    on_fatal: Callable[[BaseException], None] = end_process
+    on_fatal: Callable[[BaseException], None] = exit_with_error
 
     @property
     def checkpoint_hold_bytes(self) -> int:

@@ -16,8 +16,8 @@ import structlog
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.node import PeerMessages, RaftThread
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.transport import Handlers, IncomingCall, ask, calling
-from quiesce.addresses import client_address, internal_address
+from nodes.raft.transport import IncomingCall, PeerHandlers, call_peer, open_peer_call
+from quiesce.addresses import to_client_address, to_internal_address
 from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.peer_pb2 import (
@@ -36,19 +36,19 @@ from quiesce.v1.peer_pb2 import (
 
 _log = structlog.get_logger(__name__)
 # The link to a removed node stays open for this long, because the queue may still contain the entry that removes it.
-_PARTING_S = 10.0
+_REMOVED_LINK_GRACE_S = 10.0
 # Maximum number of links to nodes that are not known as members. The oldest is closed first.
-_MAX_STRANGERS = 8
+_MAX_NON_MEMBERS = 8
 # Timeout for asking a leader what this node has acknowledged, and pause before the next question.
-_ANSWER_S, _ASK_AGAIN_S = 5.0, 1.0
-_PAUSE_S = 0.005
+_QUERY_TIMEOUT_S, _QUERY_PAUSE_S = 5.0, 1.0
+_BACKPRESSURE_POLL_S = 0.005
 
 
 class Peers:
     """The other nodes and the links to them.
 
-    `members` maps node ids to addresses and includes this node. The addresses of the others are used until `follow`
-    gets a membership. This node reports its own address to the peers at all times.
+    `members` maps node ids to addresses and includes this node. The addresses of the others are used until
+    `update_membership` gets a membership. This node reports its own address to the peers at all times.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class Peers:
         cluster_id: str,
         members: Mapping[int, str],
         options: ConsensusOptions,
-        on_lost: Callable[[int], None],
+        on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
     ) -> None:
         self._node_id = node_id
@@ -73,17 +73,17 @@ class Peers:
         # How the connected nodes have introduced themselves.
         self.callers: dict[int, PeerHello] = {}
         self._options = options
-        self._on_lost = on_lost
+        self._on_unreachable = on_unreachable
         self._on_refused = on_refused
         self._disk_full = False
         # Voters that have reported a full disk.
-        self.full: set[int] = set()
+        self.with_full_disk: set[int] = set()
         self._clocks = PeerClocks(options.monotonic)
         self._links: dict[int, PeerLink] = {}
-        self._strangers: list[int] = []
+        self._non_members: list[int] = []
         self._running = False
         self._tasks: set[asyncio.Task[None]] = set()
-        self._asking: asyncio.Task[None] | None = None
+        self._query_task: asyncio.Task[None] | None = None
         # Ids of removed members. They are never used again.
         self.removed: frozenset[int] = frozenset()
         # The members that have a vote. Until a membership is known: all.
@@ -97,12 +97,12 @@ class Peers:
     @property
     def addresses(self) -> Mapping[int, str]:
         """The address of each member for clients, including this node."""
-        return {node: client_address(address) for node, address in self._members.items()}
+        return {node: to_client_address(address) for node, address in self._members.items()}
 
     def start(self) -> None:
         """Open the links."""
         self._running = True
-        self._open_missing()
+        self._open_missing_links()
 
     async def stop(self) -> None:
         """Close all links."""
@@ -119,74 +119,74 @@ class Peers:
             if (link := self._links.get(node)) is not None:
                 link.enqueue(message)
 
-    def internal_address_of(self, node: int) -> str:
+    def get_internal_address(self, node: int) -> str:
         """Return where the link to a node leads. Raises ConnectionError if there is none."""
         if (link := self._links.get(node)) is None:
             raise ConnectionError(f"node {node} is no member")
-        return internal_address(link.address)
+        return to_internal_address(link.address)
 
-    def follow(self, membership: Membership) -> None:
+    def update_membership(self, membership: Membership) -> None:
         """Use a membership that was applied."""
-        before, removed_before = self._members, self.removed
+        previous_members, previously_removed = self._members, self.removed
         self._members = {node.node_id: node.address for node in membership.nodes}
         self.removed = frozenset(membership.removed)
         self.voters = frozenset(node.node_id for node in membership.nodes if not node.learner)
-        if self._members != before:
+        if self._members != previous_members:
             _log.info("members changed", members=self._members, removed=sorted(self.removed))
-        self._strangers = [node for node in self._strangers if node not in self._members]
+        self._non_members = [node for node in self._non_members if node not in self._members]
         for node, link in [*self._links.items()]:
-            if node in self.removed - removed_before:
-                self._spawn(self._part(node))
-            elif self._members.get(node) not in (None, before.get(node), link.address):
-                self._close(node)
-        self._open_missing()
+            if node in self.removed - previously_removed:
+                self._spawn_task(self._close_link_after_grace(node))
+            elif self._members.get(node) not in (None, previous_members.get(node), link.address):
+                self._close_link(node)
+        self._open_missing_links()
 
-    def report_disk(self, *, full: bool) -> None:
+    def report_disk_full(self, *, full: bool) -> None:
         """Report to the peers from now on whether the disk of this node is full."""
         self._disk_full = full
         for link in self._links.values():
             link.disk_full = full
 
-    def agreed_ms(self) -> int:
+    def get_quorum_time_ms(self) -> int:
         """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
-        return self._clocks.agreed_ms(self.voters, self._node_id, int(self._options.clock() * 1000))
+        return self._clocks.get_quorum_time_ms(self.voters, self._node_id, int(self._options.clock() * 1000))
 
-    def heard_from(self, node: int, address: str, clock_ms: int = 0, *, disk_full: bool = False) -> None:
+    def record_contact(self, node: int, address: str, clock_ms: int = 0, *, disk_full: bool = False) -> None:
         """Process the sender data of a message. The sender was not removed, and can be reached at `address`.
 
         If the sender is not a known member, a link to it is opened. If it is, `address` is tried when the known address
         fails: the membership here may be outdated.
         """
         if node in self.voters:
-            self._clocks.heard(node, clock_ms)
-            (self.full.add if disk_full else self.full.discard)(node)
+            self._clocks.record_peer_time(node, clock_ms)
+            (self.with_full_disk.add if disk_full else self.with_full_disk.discard)(node)
         if not address or node == self._node_id:
             return
         link = self._links.get(node)
         if link is None:
-            self._strangers.append(node)
-            if len(self._strangers) > _MAX_STRANGERS:
-                self._close(self._strangers.pop(0))
-            self._open(node, address)
-        elif address not in (link.address, link.other_address):
-            link.other_address = address
+            self._non_members.append(node)
+            if len(self._non_members) > _MAX_NON_MEMBERS:
+                self._close_link(self._non_members.pop(0))
+            self._open_link(node, address)
+        elif address not in (link.address, link.alternative_address):
+            link.alternative_address = address
 
-    def probe(self) -> None:
+    def probe_all(self) -> None:
         """Send something to every member, to learn whether it refuses this node."""
         for link in self._links.values():
-            link.probe()
+            link.send_probe()
 
-    def ask_acknowledged(self, leader: int, answer: Callable[[int, int], None]) -> None:
-        """Ask a leader what this node has acknowledged. `answer` gets (term, index).
+    def query_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
+        """Ask a leader what this node has acknowledged. `on_response` gets (term, index).
 
         The leader is called at its address in the membership. If it does not answer, nothing happens: it will repeat
         its claim, and this node asks again. Only one question is open at a time.
         """
-        if self._asking is None and self._running:
-            self._asking = self._spawn(self._ask_acknowledged(leader, answer))
-            self._asking.add_done_callback(lambda _: setattr(self, "_asking", None))
+        if self._query_task is None and self._running:
+            self._query_task = self._spawn_task(self._fetch_acknowledged_index(leader, on_response))
+            self._query_task.add_done_callback(lambda _: setattr(self, "_query_task", None))
 
-    async def _ask_acknowledged(self, leader: int, answer: Callable[[int, int], None]) -> None:
+    async def _fetch_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
         address = self._members.get(leader)
         if address is None:
             _log.warning(
@@ -195,36 +195,36 @@ class Peers:
             )
         else:
             try:
-                said = await ask(
-                    internal_address(address),
+                response = await call_peer(
+                    to_internal_address(address),
                     PeerHello.METHOD_GET_ACKNOWLEDGED,
                     self.hello,
                     GetAcknowledgedRequest(),
                     GetAcknowledgedResponse,
-                    timeout_s=_ANSWER_S,
+                    timeout_s=_QUERY_TIMEOUT_S,
                 )
                 _log.warning(
                     "the leader was asked which entries this node acknowledged",
                     leader=leader,
-                    term=said.term,
-                    index=said.index,
+                    term=response.term,
+                    index=response.index,
                 )
-                answer(said.term, said.index)
+                on_response(response.term, response.index)
             except QuiesceError as error:
                 _log.warning(
                     "the leader reports missing entries in this log, but does not confirm them",
                     leader=leader,
                     error=str(error),
                 )
-        await asyncio.sleep(_ASK_AGAIN_S)
+        await asyncio.sleep(_QUERY_PAUSE_S)
 
-    def _open_missing(self) -> None:
+    def _open_missing_links(self) -> None:
         if self._running:
             for node, address in self._members.items():
                 if node != self._node_id and node not in self._links:
-                    self._open(node, address)
+                    self._open_link(node, address)
 
-    def _open(self, node: int, address: str) -> None:
+    def _open_link(self, node: int, address: str) -> None:
         link = PeerLink(
             hello=self.hello,
             peer_id=node,
@@ -232,23 +232,23 @@ class Peers:
             max_bytes=self._options.peer_outbox_bytes,
             clock=self._options.clock,
             disk_full=self._disk_full,
-            on_lost=self._on_lost,
+            on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
         )
         self._links[node] = link
         link.start()
 
-    def _close(self, node: int) -> None:
+    def _close_link(self, node: int) -> None:
         if (link := self._links.pop(node, None)) is not None:
-            self._spawn(link.stop())
+            self._spawn_task(link.stop())
 
-    async def _part(self, node: int) -> None:
-        await asyncio.sleep(_PARTING_S)
+    async def _close_link_after_grace(self, node: int) -> None:
+        await asyncio.sleep(_REMOVED_LINK_GRACE_S)
         if (link := self._links.pop(node, None)) is not None:
             await link.stop()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+    def _spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -266,24 +266,24 @@ class PeerClocks:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         # How many milliseconds each peer's clock is ahead of the local monotonic clock.
-        self._ahead: dict[int, int] = {}
+        self._offsets_ms: dict[int, int] = {}
 
-    def heard(self, node_id: int, clock_ms: int) -> None:
+    def record_peer_time(self, node_id: int, clock_ms: int) -> None:
         """Record the time at which a peer sent a message. 0: the peer did not report it."""
         if clock_ms:
-            self._ahead[node_id] = clock_ms - int(self._monotonic() * 1000)
+            self._offsets_ms[node_id] = clock_ms - int(self._monotonic() * 1000)
 
-    def agreed_ms(self, voters: Collection[int], own_id: int, own_ms: int) -> int:
+    def get_quorum_time_ms(self, voters: Collection[int], own_id: int, own_ms: int) -> int:
         """Return the latest time that the clocks of a majority of `voters` have reached, or 0 if too few are known."""
-        now = int(self._monotonic() * 1000)
-        known = []
+        now_ms = int(self._monotonic() * 1000)
+        times_ms = []
         for node in voters:
             if node == own_id:
-                known.append(own_ms)
-            elif node in self._ahead:
-                known.append(now + self._ahead[node])
+                times_ms.append(own_ms)
+            elif node in self._offsets_ms:
+                times_ms.append(now_ms + self._offsets_ms[node])
         majority = len(voters) // 2 + 1
-        return max(0, sorted(known, reverse=True)[majority - 1]) if len(known) >= majority else 0
+        return max(0, sorted(times_ms, reverse=True)[majority - 1]) if len(times_ms) >= majority else 0
 
 
 class PeerService:
@@ -299,7 +299,7 @@ class PeerService:
         thread: RaftThread,
         checkpoints: CheckpointReceiver,
         options: ConsensusOptions,
-        acknowledged_by: Callable[[int], tuple[int, int]],
+        get_acknowledged_position: Callable[[int], tuple[int, int]],
     ) -> None:
         self._node_id = node_id
         self._cluster_id = cluster_id
@@ -308,15 +308,15 @@ class PeerService:
         self._thread = thread
         self.checkpoints = checkpoints
         self._options = options
-        self._acknowledged_by = acknowledged_by
+        self._get_acknowledged_position = get_acknowledged_position
         # Total size of the messages that were put into the inbox of the Raft thread.
         self._received_bytes = 0
-        self.handlers: Handlers = {
+        self.handlers: PeerHandlers = {
             PeerHello.METHOD_SEND_MESSAGES: self._receive_messages,
             PeerHello.METHOD_OFFER_STATE: self._receive_offer,
-            PeerHello.METHOD_TRANSFER_STATE: self._receive_state,
-            PeerHello.METHOD_MEET: self._meet,
-            PeerHello.METHOD_GET_ACKNOWLEDGED: self._get_acknowledged,
+            PeerHello.METHOD_TRANSFER_STATE: self._receive_checkpoint,
+            PeerHello.METHOD_MEET: self._handle_bootstrap_request,
+            PeerHello.METHOD_GET_ACKNOWLEDGED: self._handle_acknowledged_query,
         }
 
     async def _receive_messages(self, call: IncomingCall) -> None:
@@ -326,21 +326,21 @@ class PeerService:
         """
         caller, max_bytes = call.caller, self._options.peer_inbox_bytes
         sender, address = caller.from_node_id, caller.from_address
-        self._admit(caller)
+        self._check_caller(caller)
         self._peers.callers[sender] = caller
         try:
             while True:
-                batch = await call.request(RaftBatch)
+                batch = await call.read_request(RaftBatch)
                 # The sender may have been removed since its last message.
-                self._admit(caller)
-                self._peers.heard_from(sender, address, batch.clock_ms, disk_full=batch.disk_full)
+                self._check_caller(caller)
+                self._peers.record_contact(sender, address, batch.clock_ms, disk_full=batch.disk_full)
                 messages = list(batch.messages)
                 size = sum(map(len, messages))
                 self._received_bytes += size
                 self._thread.inbox.put(PeerMessages(sender, messages, size))
                 # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
-                while self._received_bytes - self._thread.peer_bytes_taken > max_bytes:  # noqa: ASYNC110
-                    await asyncio.sleep(_PAUSE_S)
+                while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
+                    await asyncio.sleep(_BACKPRESSURE_POLL_S)
         finally:
             # The node may have a new connection already.
             if self._peers.callers.get(sender) is caller:
@@ -348,33 +348,33 @@ class PeerService:
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
         """Return which parts of a checkpoint this node has already."""
-        self._admit(call.caller)
-        return await self.checkpoints.progress(call.caller.from_node_id, await call.request(StateOffer))
+        self._check_caller(call.caller)
+        return await self.checkpoints.accept_offer(call.caller.from_node_id, await call.read_request(StateOffer))
 
-    async def _receive_state(self, call: IncomingCall) -> StateInstalled:
+    async def _receive_checkpoint(self, call: IncomingCall) -> StateInstalled:
         """Receive a checkpoint, and answer after it is installed."""
-        self._admit(call.caller)
-        await self.checkpoints.receive(call.caller.from_node_id, call.requests(StateChunk))
+        self._check_caller(call.caller)
+        await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
         return StateInstalled()
 
-    async def _meet(self, call: IncomingCall) -> MeetResponse:
+    async def _handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
         """Answer a starting node that this node has met all initial members, and takes part in the cluster.
 
         This node may already rely on a vote or an acknowledgement of the caller.
         """
-        await call.request(MeetRequest)
+        await call.read_request(MeetRequest)
         if call.caller.cluster_id not in (self._cluster_name, self._cluster_id):
             raise WrongCluster(actual=self._cluster_name, expected=call.caller.cluster_id)
         return MeetResponse(has_met_all=True, cluster_id=self._cluster_id)
 
-    async def _get_acknowledged(self, call: IncomingCall) -> GetAcknowledgedResponse:
+    async def _handle_acknowledged_query(self, call: IncomingCall) -> GetAcknowledgedResponse:
         """Return which entries the calling node has acknowledged to this leader."""
-        self._admit(call.caller)
-        await call.request(GetAcknowledgedRequest)
-        term, index = self._acknowledged_by(call.caller.from_node_id)
+        self._check_caller(call.caller)
+        await call.read_request(GetAcknowledgedRequest)
+        term, index = self._get_acknowledged_position(call.caller.from_node_id)
         return GetAcknowledgedResponse(term=term, index=index)
 
-    def _admit(self, caller: PeerHello) -> None:
+    def _check_caller(self, caller: PeerHello) -> None:
         sender = caller.from_node_id
         if caller.cluster_id != self._cluster_id:
             raise WrongCluster(actual=self._cluster_id, expected=caller.cluster_id)
@@ -389,14 +389,14 @@ _BATCH_BYTES = MEBIBYTE
 _WRITE_TIMEOUT_S = 10.0
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.1, 1.0
 # After this time without a connection, the log says so.
-_SAY_S = 10.0
+_WARN_AFTER_S = 10.0
 
 
 class PeerLink:
     """The link to one peer. Used only on the event loop.
 
-    Raft repeats lost messages. So no message is kept for an unreachable peer; `on_lost` is called instead. `on_refused`
-    is called if the peer answers that this node was removed from the cluster.
+    Raft repeats lost messages. So no message is kept for an unreachable peer; `on_unreachable` is called instead.
+    `on_refused` is called if the peer answers that this node was removed from the cluster.
 
     Args:
         hello: how this node introduces itself.
@@ -412,31 +412,31 @@ class PeerLink:
         max_bytes: int,
         clock: Callable[[], float],
         disk_full: bool,
-        on_lost: Callable[[int], None],
+        on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
     ) -> None:
         self._hello = hello
         self.peer_id = peer_id
         self.address = address
         # The address that the peer reports. After each failure the link switches between the two addresses.
-        self.other_address = address
+        self.alternative_address = address
         self._max_bytes = max_bytes
         self._clock = clock
         # Whether this node reports a full disk to the peer.
         self.disk_full = disk_full
-        self._on_lost = on_lost
+        self._on_unreachable = on_unreachable
         self._on_refused = on_refused
-        self._probe = False
+        self._probe_pending = False
         self._queue: deque[bytes] = deque()
-        self._bytes = 0
-        self._full = False
+        self._queued_bytes = 0
+        self._queue_full = False
         # Set if there is something to send, or if the connection has ended.
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start sending."""
-        self._task = asyncio.create_task(self._run(), name=f"raft-to-{self.peer_id}")
+        self._task = asyncio.create_task(self._run_send_loop(), name=f"raft-to-{self.peer_id}")
 
     async def stop(self) -> None:
         """Stop sending, and close the connection."""
@@ -447,37 +447,37 @@ class PeerLink:
 
     def enqueue(self, message: bytes) -> None:
         """Queue a message, or drop it if the queue is full."""
-        if self._bytes + len(message) > self._max_bytes and self._queue:
-            if not self._full:
-                self._full = True
-                self._on_lost(self.peer_id)
+        if self._queued_bytes + len(message) > self._max_bytes and self._queue:
+            if not self._queue_full:
+                self._queue_full = True
+                self._on_unreachable(self.peer_id)
             return
-        self._full = False
-        self._bytes += len(message)
+        self._queue_full = False
+        self._queued_bytes += len(message)
         self._queue.append(message)
-        self._news.set()
+        self._wakeup.set()
 
-    def probe(self) -> None:
+    def send_probe(self) -> None:
         """Send a batch even if it is empty: the peer may answer that this node was removed."""
-        self._probe = True
-        self._news.set()
+        self._probe_pending = True
+        self._wakeup.set()
 
-    async def _run(self) -> None:
+    async def _run_send_loop(self) -> None:
         clock = asyncio.get_running_loop().time
-        backoff, worked_at, said = _MIN_BACKOFF_S, clock(), False
+        backoff_s, last_healthy_at, warned = _MIN_BACKOFF_S, clock(), False
         while True:
             connected_at = None
             try:
-                address = internal_address(self.address)
-                async with calling(address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
+                address = to_internal_address(self.address)
+                async with open_peer_call(address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
                     connected_at = clock()
-                    call.ended.add_done_callback(lambda _: self._news.set())
+                    call.ended.add_done_callback(lambda _: self._wakeup.set())
                     while True:
-                        while not self._queue and not self._probe and not call.ended.done():
-                            self._news.clear()
-                            await self._news.wait()
-                        await call.send(self._next_batch(), timeout_s=_WRITE_TIMEOUT_S)
-                        backoff = _MIN_BACKOFF_S
+                        while not self._queue and not self._probe_pending and not call.ended.done():
+                            self._wakeup.clear()
+                            await self._wakeup.wait()
+                        await call.send(self._dequeue_batch(), timeout_s=_WRITE_TIMEOUT_S)
+                        backoff_s = _MIN_BACKOFF_S
             except Exception as error:  # noqa: BLE001 - without this task, the peer would be cut off for ever
                 if not isinstance(error, QuiesceError):
                     _log.exception("sending to a node failed unexpectedly", peer=self.peer_id)
@@ -485,23 +485,23 @@ class PeerLink:
                 if isinstance(error, NodeRemoved) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
                 if connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S:
-                    worked_at, said = clock(), False
-                elif clock() - worked_at > _SAY_S and not said:
-                    said = True
+                    last_healthy_at, warned = clock(), False
+                elif clock() - last_healthy_at > _WARN_AFTER_S and not warned:
+                    warned = True
                     _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))
             self._queue.clear()
-            self._bytes = 0
-            self._on_lost(self.peer_id)
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, _MAX_BACKOFF_S)
-            self.address, self.other_address = self.other_address, self.address
+            self._queued_bytes = 0
+            self._on_unreachable(self.peer_id)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
+            self.address, self.alternative_address = self.alternative_address, self.address
 
-    def _next_batch(self) -> RaftBatch:
-        self._probe = False
+    def _dequeue_batch(self) -> RaftBatch:
+        self._probe_pending = False
         messages: list[bytes] = []
         size = 0
         while self._queue and (not messages or size + len(self._queue[0]) <= _BATCH_BYTES):
             messages.append(self._queue.popleft())
             size += len(messages[-1])
-        self._bytes -= size
+        self._queued_bytes -= size
         return RaftBatch(messages=messages, clock_ms=int(self._clock() * 1000), disk_full=self.disk_full)

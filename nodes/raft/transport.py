@@ -1,7 +1,7 @@
 """Calls between nodes through their internal ports: docs/formats/internal-port.md describes the protocol.
 
-A connection carries one call: requests in one direction, and one answer. `calling` makes a call, `PeerServer` answers
-the calls of other nodes. With TLS, both ends prove their identity.
+A connection carries one call: requests in one direction, and one answer. `open_peer_call` makes a call, `PeerServer`
+answers the calls of other nodes. With TLS, both ends prove their identity.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from quiesce.limits import (
     PEER_SILENCE_S,
 )
 from quiesce.rpc import tls
-from quiesce.rpc.server import bound_socket
 from quiesce.v1.peer_pb2 import Failure, PeerHello
+from quiesce_core.server.server import open_listening_socket
 
 _log = structlog.get_logger(__name__)
 # Every connection begins with this. The last byte is the version of the protocol.
@@ -45,13 +45,13 @@ _NODE_NAME = re.compile(r"node-(\d{1,19})")
 # The size of the payload, and the kind of the frame.
 _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
-_LARGE_BYTES = MEBIBYTE + (64 << 10)
-_CONNECT_S = 5.0
+_LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
+_CONNECT_TIMEOUT_S = 5.0
 # After its answer, a server reads what still arrives. If it closed the connection at once, the caller could lose the
 # answer.
 _LINGER_S = 1.0
 # A node that refuses the certificate of its caller, or gets no TLS, closes the connection without a reason.
-_CLOSED = "the connection was closed. If this happens all the time, compare the `certificates` of both nodes"
+_CLOSED_DETAIL = "the connection was closed. If this happens all the time, compare the `certificates` of both nodes"
 M = TypeVar("M", bound=Message)
 
 
@@ -59,13 +59,13 @@ class FrameKind(IntEnum):
     """What a frame contains."""
 
     REQUEST = 1
-    ANSWER = 2
+    RESPONSE = 2
     FAILURE = 3
     # An empty frame from the server: it is alive, and has no answer yet.
-    ALIVE = 4
+    KEEPALIVE = 4
 
 
-def frame(kind: FrameKind, message: Message | None = None) -> bytes:
+def encode_frame(kind: FrameKind, message: Message | None = None) -> bytes:
     """Return the bytes of a frame."""
     payload = b"" if message is None else message.SerializeToString()
     return _HEADER.pack(len(payload), kind) + payload
@@ -76,46 +76,52 @@ class FrameReader:
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
-        self._arrived = bytearray()
+        self._buffer = bytearray()
 
-    async def next(self, max_bytes: int = MESSAGE_BYTES, large: asyncio.Semaphore | None = None) -> tuple[int, bytes]:
-        """Return the kind and the payload of the next frame. To receive a large frame needs a place of `large`.
+    async def read_frame(
+        self, max_bytes: int = MESSAGE_BYTES, large_frame_slots: asyncio.Semaphore | None = None
+    ) -> tuple[int, bytes]:
+        """Return the kind and the payload of the next frame. To receive a large frame needs a place of `large_frame_slots`.
 
         Raises:
             EOFError, OSError: the connection has ended.
             TimeoutError: the frame has begun, but did not arrive completely in time.
             InvalidRequest: the frame has more than `max_bytes`.
         """
-        if not self._arrived:
+        if not self._buffer:
             # Nearly always, the whole frame arrives at once.
-            self._arrived += await self._stream.read(_READ_BYTES)
-        if len(self._arrived) < _HEADER.size:
-            await self._receive(_HEADER.size)
-        size, kind = _HEADER.unpack_from(self._arrived)
+            self._buffer += await self._stream.read(_READ_BYTES)
+        if len(self._buffer) < _HEADER.size:
+            await self._fill_buffer(_HEADER.size)
+        size, kind = _HEADER.unpack_from(self._buffer)
         if size > max_bytes:
             raise InvalidRequest(detail=f"a message between nodes has {size} bytes; the limit is {max_bytes}")
         end = _HEADER.size + size
-        if len(self._arrived) < end:
-            async with large if large is not None and size > _LARGE_BYTES else nullcontext():
+        if len(self._buffer) < end:
+            async with (
+                large_frame_slots if large_frame_slots is not None and size > _LARGE_FRAME_BYTES else nullcontext()
+            ):
                 async with asyncio.timeout(PEER_FRAME_S):
-                    await self._receive(end)
-        payload = bytes(self._arrived[_HEADER.size : end])
-        del self._arrived[:end]
+                    await self._fill_buffer(end)
+        payload = bytes(self._buffer[_HEADER.size : end])
+        del self._buffer[:end]
         return kind, payload
 
-    async def _receive(self, size: int) -> None:
-        """Wait until `size` bytes of the current frame have arrived."""
-        while len(self._arrived) < size:
+    async def _fill_buffer(self, min_bytes: int) -> None:
+        """Wait until `min_bytes` bytes of the current frame have arrived."""
+        while len(self._buffer) < min_bytes:
             if not (data := await self._stream.read(_READ_BYTES)):
                 raise EOFError("the connection was closed")
-            self._arrived += data
+            self._buffer += data
 
 
 # --- the caller
 
 
 @asynccontextmanager
-async def calling(address: str, method: PeerHello.Method.ValueType, caller: PeerHello) -> AsyncIterator[PeerCall]:
+async def open_peer_call(
+    address: str, method: PeerHello.Method.ValueType, caller: PeerHello
+) -> AsyncIterator[PeerCall]:
     """Open a connection for one call, and close it at the end.
 
     Args:
@@ -127,21 +133,23 @@ async def calling(address: str, method: PeerHello.Method.ValueType, caller: Peer
         Unavailable: there is no connection.
     """
     host, _, port = address.rpartition(":")
-    context = tls.internal_client_context()
+    context = tls.create_internal_client_context()
     try:
-        async with asyncio.timeout(_CONNECT_S):
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
                 host.strip("[]"), int(port), ssl=context, server_hostname=tls.DNS_NAME if context else None
             )
     except TimeoutError:
-        raise Unavailable(addresses=address, seconds=f"{_CONNECT_S:g}", detail="there is no connection") from None
+        raise Unavailable(
+            addresses=address, seconds=f"{_CONNECT_TIMEOUT_S:g}", detail="there is no connection"
+        ) from None
     except OSError as error:
-        raise Unavailable(addresses=address, seconds=0, detail=_reason(error)) from None
+        raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from None
     hello = PeerHello()
     hello.CopyFrom(caller)
     hello.method = method
     if not writer.is_closing():
-        writer.write(MAGIC + frame(FrameKind.REQUEST, hello))
+        writer.write(MAGIC + encode_frame(FrameKind.REQUEST, hello))
     call = PeerCall(address, reader, writer)
     try:
         yield call
@@ -150,12 +158,12 @@ async def calling(address: str, method: PeerHello.Method.ValueType, caller: Peer
         writer.transport.abort()
 
 
-async def ask(
+async def call_peer(
     address: str,
     method: PeerHello.Method.ValueType,
     caller: PeerHello,
     request: Message,
-    answer: type[M],
+    response_type: type[M],
     *,
     timeout_s: float,
 ) -> M:
@@ -166,9 +174,9 @@ async def ask(
         DeadlineExceeded: there was no answer in time.
         QuiesceError: any error of the other node.
     """
-    async with calling(address, method, caller) as call:
+    async with open_peer_call(address, method, caller) as call:
         await call.send(request, timeout_s=timeout_s)
-        return await call.answer(answer, timeout_s=timeout_s)
+        return await call.receive_response(response_type, timeout_s=timeout_s)
 
 
 class PeerCall:
@@ -178,7 +186,7 @@ class PeerCall:
         self._address = address
         self._frames = FrameReader(reader)
         self._writer = writer
-        self.ended = asyncio.create_task(self._read())
+        self.ended = asyncio.create_task(self._read_response())
 
     async def send(self, request: Message, *, timeout_s: float) -> None:
         """Send a request. Waits while the other node reads more slowly than this one writes.
@@ -190,8 +198,8 @@ class PeerCall:
             # uvloop refuses to write then, with a RuntimeError. The reason arrives soon.
             await asyncio.wait([self.ended])
         if self.ended.done():
-            raise self._failure()
-        self._writer.write(frame(FrameKind.REQUEST, request))
+            raise self._get_failure()
+        self._writer.write(encode_frame(FrameKind.REQUEST, request))
         if not self._writer.transport.get_write_buffer_size():
             # The kernel has taken all of it, as nearly always. A timeout would cost a tenth of the whole message.
             return
@@ -199,53 +207,59 @@ class PeerCall:
             async with asyncio.timeout(timeout_s):
                 await self._writer.drain()
         except TimeoutError:
-            raise self._lost("it reads nothing", timeout_s) from None
+            raise self._build_unavailable_error("it reads nothing", timeout_s) from None
         except OSError:
             # The reason may have arrived before the connection was closed.
             await asyncio.wait([self.ended])
-            raise self._failure() from None
+            raise self._get_failure() from None
 
-    async def answer(self, kind: type[M], *, timeout_s: float) -> M:
+    async def receive_response(self, response_type: type[M], *, timeout_s: float) -> M:
         """Return the answer. Raises the error of the other node, Unavailable or DeadlineExceeded."""
         await asyncio.wait([self.ended], timeout=timeout_s)
         if not self.ended.done():
             raise DeadlineExceeded(operation=f"The call to {self._address}", seconds=f"{timeout_s:g}")
-        answer = self.ended.result()
-        if isinstance(answer, QuiesceError):
-            raise answer
-        return kind.FromString(answer)
+        response = self.ended.result()
+        if isinstance(response, QuiesceError):
+            raise response
+        return response_type.FromString(response)
 
-    def _failure(self) -> QuiesceError:
-        answer = self.ended.result()
-        return answer if isinstance(answer, QuiesceError) else self._lost("it ended the call early", 0)
+    def _get_failure(self) -> QuiesceError:
+        response = self.ended.result()
+        return (
+            response
+            if isinstance(response, QuiesceError)
+            else self._build_unavailable_error("it ended the call early", 0)
+        )
 
-    async def _read(self) -> bytes | QuiesceError:
+    async def _read_response(self) -> bytes | QuiesceError:
         try:
             while True:
                 # The other node sends something all the time, unless it hangs or is cut off.
                 async with asyncio.timeout(PEER_SILENCE_S):
-                    kind, payload = await self._frames.next()
-                if kind == FrameKind.ANSWER:
+                    kind, payload = await self._frames.read_frame()
+                if kind == FrameKind.RESPONSE:
                     return payload
                 if kind == FrameKind.FAILURE:
                     failure = Failure.FromString(payload)
-                    return errors.from_reason(failure.reason, dict(failure.fields))
+                    return errors.build_error_from_reason(failure.reason, dict(failure.fields))
         except TimeoutError:
-            return self._lost("it hangs, or the network lost it", PEER_SILENCE_S)
+            return self._build_unavailable_error("it hangs, or the network lost it", PEER_SILENCE_S)
         except ssl.SSLError as error:
-            return self._lost(_reason(error), 0)
+            return self._build_unavailable_error(_describe_connection_error(error), 0)
         except (EOFError, OSError):
             # Often the reason of a refused handshake is lost.
-            reason = tls.own_refusal()
-            return self._lost(f"the connection was closed: {reason}" if reason else _CLOSED, 0)
+            reason = tls.diagnose_own_certificate()
+            return self._build_unavailable_error(
+                f"the connection was closed: {reason}" if reason else _CLOSED_DETAIL, 0
+            )
         except (InvalidRequest, DecodeError):
-            return self._lost("what answers there is no node of this version", 0)
+            return self._build_unavailable_error("what answers there is no node of this version", 0)
 
-    def _lost(self, detail: str, seconds: float) -> Unavailable:
+    def _build_unavailable_error(self, detail: str, seconds: float) -> Unavailable:
         return Unavailable(addresses=self._address, seconds=f"{seconds:g}", detail=detail)
 
 
-def _reason(error: OSError) -> str:
+def _describe_connection_error(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -255,23 +269,23 @@ def _reason(error: OSError) -> str:
         if "UNKNOWN_CA" in reason:
             return "it refuses the certificate of this node, which is from another authority"
         return f"TLS failed: {reason}. Both nodes need `certificates` of the same authority"
-    return os.strerror(error.errno) if error.errno else str(error) or _CLOSED
+    return os.strerror(error.errno) if error.errno else str(error) or _CLOSED_DETAIL
 
 
-def check_own_name(node_id: int) -> None:
+def check_own_certificate(node_id: int) -> None:
     """Check that this node does not use the certificate of another one. Raises WrongCertificate."""
-    credentials = tls.own()
+    credentials = tls.get_process_credentials()
     if credentials is not None and credentials.directory is not None:
         # Imported here, because the library takes time to load, and nodes without certificates start faster.
-        from quiesce.certificates import facts_of
+        from quiesce_core.server.certificates import read_certificate_info
 
-        _check_name(facts_of(credentials.directory / tls.CERTIFICATE).name, node_id)
+        _check_certificate_name(read_certificate_info(credentials.directory / tls.CERTIFICATE).name, node_id)
 
 
-def _check_name(name: str, node_id: int) -> None:
-    named = _NODE_NAME.fullmatch(name)
-    if named is not None and int(named[1]) != node_id:
-        raise WrongCertificate(node_id=node_id, name=name)
+def _check_certificate_name(common_name: str, node_id: int) -> None:
+    match = _NODE_NAME.fullmatch(common_name)
+    if match is not None and int(match[1]) != node_id:
+        raise WrongCertificate(node_id=node_id, name=common_name)
 
 
 # --- the server
@@ -280,26 +294,28 @@ def _check_name(name: str, node_id: int) -> None:
 class IncomingCall:
     """A call of another node, as its handler gets it."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, large: asyncio.Semaphore) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, large_frame_slots: asyncio.Semaphore
+    ) -> None:
         self._reader = reader
         self._frames = FrameReader(reader)
         self._writer = writer
-        self._large = large
+        self._large_frame_slots = large_frame_slots
         self._clock = asyncio.get_running_loop().time
         # When the last complete frame arrived.
-        self.heard_at = self._clock()
+        self.last_frame_at = self._clock()
         # Who calls.
         self.caller = PeerHello()
 
-    async def greeted(self) -> None:
+    async def read_hello(self) -> None:
         """Read the first message. Raises EOFError, TimeoutError, InvalidRequest or DecodeError."""
         async with asyncio.timeout(PEER_HELLO_S):
             if await self._reader.readexactly(len(MAGIC)) != MAGIC:
                 raise InvalidRequest(detail="the caller is no node of this version")
-            _, payload = await self._frames.next(PEER_HELLO_BYTES)
+            _, payload = await self._frames.read_frame(PEER_HELLO_BYTES)
         self.caller = PeerHello.FromString(payload)
 
-    def check_identity(self) -> None:
+    def check_caller_certificate(self) -> None:
         """Refuse a node with the certificate of another one. Certificates with other names belong to any node.
 
         Raises:
@@ -312,46 +328,46 @@ class IncomingCall:
             return
         if ("DNS", tls.DNS_NAME) not in certificate.get("subjectAltName", ()):
             # The authority of a company may issue certificates for many purposes.
-            raise self.refusal(f"the certificate of this node lacks the DNS name `{tls.DNS_NAME}`")
+            raise self.build_refusal_error(f"the certificate of this node lacks the DNS name `{tls.DNS_NAME}`")
         names = {name: value for part in certificate.get("subject", ()) for name, value in part}
-        _check_name(names.get("commonName", ""), self.caller.from_node_id)
+        _check_certificate_name(names.get("commonName", ""), self.caller.from_node_id)
 
-    async def request(self, kind: type[M]) -> M:
+    async def read_request(self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""
-        _, payload = await self._frames.next(large=self._large)
-        self.heard_at = self._clock()
-        return kind.FromString(payload)
+        _, payload = await self._frames.read_frame(large_frame_slots=self._large_frame_slots)
+        self.last_frame_at = self._clock()
+        return request_type.FromString(payload)
 
-    async def requests(self, kind: type[M]) -> AsyncIterator[M]:
+    async def read_requests(self, request_type: type[M]) -> AsyncIterator[M]:
         """Yield the requests until the caller closes the connection."""
         with suppress(EOFError):
             while True:
-                yield await self.request(kind)
+                yield await self.read_request(request_type)
 
-    def refusal(self, detail: str) -> Unavailable:
+    def build_refusal_error(self, detail: str) -> Unavailable:
         """Return the error for a call that this node does not answer now. It names the address that was called."""
         host, port = self._writer.get_extra_info("sockname")[:2]
         return Unavailable(addresses=f"{host}:{port}", seconds=0, detail=detail)
 
-    def show_life(self) -> None:
+    def send_keepalive(self) -> None:
         """Tell the caller that this node is alive."""
         if self.caller.method:
-            self._write(frame(FrameKind.ALIVE))
+            self._write_if_open(encode_frame(FrameKind.KEEPALIVE))
 
-    def _write(self, data: bytes) -> None:
+    def _write_if_open(self, data: bytes) -> None:
         if not self._writer.is_closing():
             self._writer.write(data)
 
-    async def end(self, answer: bytes) -> None:
+    async def send_final_frame(self, response_frame: bytes) -> None:
         """Send the last frame, and wait until the caller has closed the connection."""
-        self._write(answer)
+        self._write_if_open(response_frame)
         async with asyncio.timeout(_LINGER_S):
-            while await self._reader.read(_LARGE_BYTES):
+            while await self._reader.read(_LARGE_FRAME_BYTES):
                 pass
 
 
 PeerHandler = Callable[[IncomingCall], Awaitable[Message | None]]
-Handlers = Mapping["PeerHello.Method.ValueType", PeerHandler]
+PeerHandlers = Mapping["PeerHello.Method.ValueType", PeerHandler]
 
 
 class PeerServer:
@@ -364,33 +380,35 @@ class PeerServer:
     def __init__(self, address: str) -> None:
         self.address = address
         self._server: asyncio.Server | None = None
-        self._handlers: Handlers = {}
-        self._otherwise = "the node is still starting"
+        self._handlers: PeerHandlers = {}
+        self._refusal_detail = "the node is still starting"
         self._calls: dict[asyncio.Task[None], IncomingCall] = {}
-        self._large = asyncio.Semaphore(PEER_LARGE_FRAMES)
-        self._showing_life: asyncio.Task[None] | None = None
+        self._large_frame_slots = asyncio.Semaphore(PEER_LARGE_FRAMES)
+        self._keepalive_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Accept calls, and refuse them until `serve`.
+        """Accept calls, and refuse them until `set_handlers`.
 
         Raises:
             AddressInUse: the address is in use, or does not belong to this machine.
         """
-        bound = bound_socket(self.address)
+        listener = open_listening_socket(self.address)
         if sys.platform == "linux":
             # Accepted connections inherit this. If a caller no longer confirms what it gets, its connection ends.
-            bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
-        self._server = await asyncio.start_server(self._accept, sock=bound, ssl=tls.internal_server_context())
-        self._showing_life = asyncio.create_task(self._show_life())
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
+        self._server = await asyncio.start_server(
+            self._handle_connection, sock=listener, ssl=tls.create_internal_server_context()
+        )
+        self._keepalive_task = asyncio.create_task(self._send_keepalives())
 
-    def serve(self, handlers: Handlers, otherwise: str = "the node does not offer this call") -> None:
-        """Answer calls with these handlers from now on, and refuse all others with `otherwise`."""
-        self._handlers, self._otherwise = handlers, otherwise
+    def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not offer this call") -> None:
+        """Answer calls with these handlers from now on, and refuse all others with `refusal_detail`."""
+        self._handlers, self._refusal_detail = handlers, refusal_detail
 
     async def stop(self) -> None:
         """Cancel all calls, and close the port."""
-        if self._showing_life is not None:
-            self._showing_life.cancel()
+        if self._keepalive_task is not None:
+            self._keepalive_task.cancel()
         if self._server is not None:
             self._server.close()
         calls = list(self._calls)
@@ -398,21 +416,21 @@ class PeerServer:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - asyncio runs this in a task
         if len(self._calls) >= PEER_CONNECTIONS:
-            oldest = min(self._calls, key=lambda one: self._calls[one].heard_at)
+            oldest = min(self._calls, key=lambda call_task: self._calls[call_task].last_frame_at)
             del self._calls[oldest]
             oldest.cancel()
-        call = self._calls[task] = IncomingCall(reader, writer, self._large)
+        call = self._calls[task] = IncomingCall(reader, writer, self._large_frame_slots)
         try:
-            await call.greeted()
+            await call.read_hello()
             try:
-                answer = frame(FrameKind.ANSWER, await self._handler(call)(call))
+                response_frame = encode_frame(FrameKind.RESPONSE, await self._find_handler(call)(call))
             except QuiesceError as error:
-                answer = frame(FrameKind.FAILURE, Failure(reason=error.reason(), fields=error.fields))
-            await call.end(answer)
+                response_frame = encode_frame(FrameKind.FAILURE, Failure(reason=error.reason(), fields=error.fields))
+            await call.send_final_frame(response_frame)
         except (EOFError, OSError, InvalidRequest, DecodeError) as error:
             _log.debug("connection of a peer ended", peer=call.caller.from_node_id, error=str(error))
         except asyncio.CancelledError:
@@ -422,16 +440,16 @@ class PeerServer:
             self._calls.pop(task, None)
             writer.transport.abort()
 
-    def _handler(self, call: IncomingCall) -> PeerHandler:
-        """Return what answers a call. Raises the error of `check_identity`, or Unavailable: this node does not."""
-        call.check_identity()
+    def _find_handler(self, call: IncomingCall) -> PeerHandler:
+        """Return what answers a call. Raises the error of `check_caller_certificate`, or Unavailable: this node does not."""
+        call.check_caller_certificate()
         handler = self._handlers.get(call.caller.method)
         if handler is None:
-            raise call.refusal(self._otherwise)
+            raise call.build_refusal_error(self._refusal_detail)
         return handler
 
-    async def _show_life(self) -> None:
+    async def _send_keepalives(self) -> None:
         while True:
             await asyncio.sleep(PEER_SILENCE_S / 3)
             for call in self._calls.values():
-                call.show_life()
+                call.send_keepalive()

@@ -3,16 +3,16 @@
 
 from __future__ import annotations
 
-from nodes.service.requests import ClientCalls, Context, Proposals, Reads
+from nodes.service.requests import ClientCalls, Context, Proposer, ViewProvider
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES
-from quiesce.rpc import response_limit
-from quiesce.rpc.access import CALLER
+from quiesce.rpc import get_max_response_bytes
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
+from quiesce_core.server.access import CALLER
 
 # Reading them takes some milliseconds, and other calls wait meanwhile.
-_PAGE = 500
+_PAGE_ENTRIES = 500
 # More than the rest of an answer needs.
 _STATE_BYTES = 100
 
@@ -20,7 +20,7 @@ _STATE_BYTES = 100
 class AuditService(audit_pb2_grpc.AuditServicer):
     """Implements `Audit` of audit.proto."""
 
-    def __init__(self, calls: ClientCalls, reads: Reads, proposals: Proposals) -> None:
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer) -> None:
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
@@ -29,19 +29,19 @@ class AuditService(audit_pb2_grpc.AuditServicer):
         self, request: audit_pb2.ListAuditEntriesRequest, context: Context
     ) -> audit_pb2.ListAuditEntriesResponse:
         """Return a part of a chain."""
-        async with self._calls.read(context) as timeout_s:
-            with await self._reads.view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                entries, state = view.audit_entries(request.chain, request.before, _PAGE)
-        left = response_limit(request) - _STATE_BYTES - sum(entry.ByteSize() + 5 for entry in entries)
-        while left < 0 and len(entries) > 1:
-            left += entries.pop(0).ByteSize() + 5
+        async with self._calls.admit_read(context) as timeout_s:
+            with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+                entries, state = view.read_audit_entries(request.chain, request.before, _PAGE_ENTRIES)
+        bytes_left = get_max_response_bytes(request) - _STATE_BYTES - sum(entry.ByteSize() + 5 for entry in entries)
+        while bytes_left < 0 and len(entries) > 1:
+            bytes_left += entries.pop(0).ByteSize() + 5
         return audit_pb2.ListAuditEntriesResponse(entries=entries, state=state)
 
     async def Append(
         self, request: audit_pb2.AppendAuditEntriesRequest, context: Context
     ) -> audit_pb2.AppendAuditEntriesResponse:
         """Propose entries of the daemon that calls."""
-        timeout_s = self._calls.change(context, request)
+        timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
         for entry in request.entries:
             entry.daemon = caller.name if caller is not None else ""

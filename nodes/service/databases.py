@@ -13,25 +13,25 @@ import structlog
 
 from nodes.levels import CHECKSUMS_LEVEL
 from nodes.raft import Consensus
-from nodes.service.requests import ClientCalls, Context, Proposals, Reads
-from nodes.service.validation import builds_in_steps, check_alter, check_database
+from nodes.service.requests import ClientCalls, Context, Proposer, ViewProvider
+from nodes.service.validation import needs_stepwise_index_build, validate_alter_request, validate_database_name
 from nodes.state import ReplicatedState
-from nodes.state.commands import BUILDS_LEVEL
+from nodes.state.commands import INDEX_BUILDS_LEVEL
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownDatabase
-from quiesce.limits import INDEXED_AT_ONCE, MEBIBYTE, REQUEST_ID_CHARACTERS
-from quiesce.rpc import page, response_limit
-from quiesce.rpc.access import CALLER, Caller
-from quiesce.system import SYSTEM
+from quiesce.limits import INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
+from quiesce.rpc import get_max_response_bytes, paginate
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import CALLER, Caller
 
-# Pauses of `build_indexes`: if there is nothing to build, and after an error, such as a full disk.
-_LOOK_S = 0.1
-_PAUSE_S = 1.0
-_PATIENCE_S = 10.0
+# Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
+_POLL_INTERVAL_S = 0.1
+_ERROR_BACKOFF_S = 1.0
+_PROPOSE_TIMEOUT_S = 10.0
 # A rebuild that has met a duplicate key tries again after this time.
-_RETRY_S = 10.0
+_REBUILD_RETRY_S = 10.0
 _STEP_BYTES = 4 * MEBIBYTE
 # A step of the checksums takes about 10 ms.
 _CHECKSUM_STEP_RECORDS = 5_000
@@ -41,100 +41,105 @@ _log = structlog.get_logger("indexes")
 class DatabasesService(database_pb2_grpc.DatabasesServicer):
     """Reads and changes databases and their schema. Changes need the leader."""
 
-    def __init__(self, calls: ClientCalls, reads: Reads, proposals: Proposals) -> None:
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer) -> None:
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
 
     async def Create(self, request: database_pb2.CreateDatabaseRequest, context: Context) -> database_pb2.Database:
         """Propose a new database."""
-        check_database(request.name)
+        validate_database_name(request.name)
         if len(request.request_id) > REQUEST_ID_CHARACTERS:
             raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
-        timeout_s = self._calls.change(context, request)
+        timeout_s = self._calls.admit_change(context, request)
         # A repeated request returns the database as it is now, which may have a large definition.
         created = (await self._proposals.propose(timeout_s=timeout_s, create_database=request)).database
-        return fitted(created, response_limit(request))
+        return strip_definition_if_too_large(created, get_max_response_bytes(request))
 
     async def Drop(
         self, request: database_pb2.DropDatabaseRequest, context: Context
     ) -> database_pb2.DropDatabaseResponse:
         """Propose the removal of a database."""
-        check_database(request.name)
-        timeout_s = self._calls.change(context, request)
+        validate_database_name(request.name)
+        timeout_s = self._calls.admit_change(context, request)
         await self._proposals.propose(timeout_s=timeout_s, drop_database=request)
         return database_pb2.DropDatabaseResponse()
 
     async def AlterSchema(self, request: database_pb2.AlterSchemaRequest, context: Context) -> database_pb2.Database:
-        """Propose changes of a schema. Either all of them take effect, or none. `build_indexes` fills large ones."""
-        check_alter(request)
-        limit = response_limit(request)
+        """Propose changes of a schema. Either all of them take effect, or none. `run_index_builds` fills large ones."""
+        validate_alter_request(request)
+        limit = get_max_response_bytes(request)
         # Only this node needs the limit. It is no part of the command in the log.
         request.ClearField("max_response_bytes")
-        timeout_s = self._calls.change(context, request)
+        timeout_s = self._calls.admit_change(context, request)
         level = 0
         # This node may not know a new database yet. The state machine does.
         with (
             contextlib.suppress(UnknownDatabase),
-            await self._reads.view(record_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
+            await self._reads.open_view(record_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
         ):
-            if builds_in_steps(request, view):
-                level = BUILDS_LEVEL
+            if needs_stepwise_index_build(request, view):
+                level = INDEX_BUILDS_LEVEL
         outcome = await self._proposals.propose(timeout_s=timeout_s, alter_schema=request, level=level)
-        return fitted(outcome.database, limit)
+        return strip_definition_if_too_large(outcome.database, limit)
 
     async def Publish(self, request: database_pb2.PublishDatabaseRequest, context: Context) -> database_pb2.Database:
         """Propose that the import of a database is complete."""
-        check_database(request.name)
-        limit = response_limit(request)
+        validate_database_name(request.name)
+        limit = get_max_response_bytes(request)
         request.ClearField("max_response_bytes")
-        timeout_s = self._calls.change(context, request)
-        return fitted((await self._proposals.propose(timeout_s=timeout_s, publish_database=request)).database, limit)
+        timeout_s = self._calls.admit_change(context, request)
+        return strip_definition_if_too_large(
+            (await self._proposals.propose(timeout_s=timeout_s, publish_database=request)).database, limit
+        )
 
     async def List(
         self, request: database_pb2.ListDatabasesRequest, context: Context
     ) -> database_pb2.ListDatabasesResponse:
         """List the databases of the caller."""
-        async with self._calls.read(context) as timeout_s:
-            with await self._reads.view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                listed = seen_by(
-                    CALLER.get(), (database for database in view.databases() if request.all or _listed(database))
+        async with self._calls.admit_read(context) as timeout_s:
+            with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+                visible = filter_visible_databases(
+                    CALLER.get(),
+                    (database for database in view.list_databases() if request.all or _is_listed_by_default(database)),
                 )
-                found, token = page(request, listed, lambda database: database.name)
-                return database_pb2.ListDatabasesResponse(databases=found, next_page_token=token)
+                databases, token = paginate(request, visible, lambda database: database.name)
+                return database_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
 
     async def Get(self, request: database_pb2.GetDatabaseRequest, context: Context) -> database_pb2.Database:
         """Return one database, even if it is being imported."""
-        check_database(request.name)
-        async with self._calls.read(context) as timeout_s:
-            with await self._reads.view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
-                return view.database(request.name)
+        validate_database_name(request.name)
+        async with self._calls.admit_read(context) as timeout_s:
+            with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+                return view.get_database(request.name)
 
 
-def seen_by(caller: Caller | None, databases: Iterable[database_pb2.Database]) -> list[database_pb2.Database]:
+def filter_visible_databases(
+    caller: Caller | None, databases: Iterable[database_pb2.Database]
+) -> list[database_pb2.Database]:
     """Return the databases that a caller may see. Those who only manage backups see no definitions."""
     if caller is None:
         return list(databases)
-    seen = [database for database in databases if caller.may_use(database.name)]
+    visible = [database for database in databases if caller.can_use_database(database.name)]
     if RIGHT_READ in caller.rights:
-        return seen
-    return [_counted(database) for database in seen] if RIGHT_MONITOR in caller.rights else []
+        return visible
+    return [_strip_to_record_counts(database) for database in visible] if RIGHT_MONITOR in caller.rights else []
 
 
-def _counted(database: database_pb2.Database) -> database_pb2.Database:
+def _strip_to_record_counts(database: database_pb2.Database) -> database_pb2.Database:
     """Return a database without its definition, but with the number of its records."""
-    counted = fitted(database, 0)
+    stripped = strip_definition_if_too_large(database, 0)
     for cluster in database.clusters:
-        counted.clusters.add(id=cluster.id, records=cluster.records)
-    return counted
+        stripped.clusters.add(id=cluster.id, records=cluster.records)
+    return stripped
 
 
-def fitted(database: database_pb2.Database, limit: int) -> database_pb2.Database:
-    """Return a database, without its definition if it has more than `limit` bytes.
+def strip_definition_if_too_large(database: database_pb2.Database, limit_bytes: int) -> database_pb2.Database:
+    """Return a database, without its definition if it has more than `limit_bytes` bytes.
 
     It is for responses that must not fail, because the request has already taken effect.
     """
-    if database.ByteSize() <= limit:
+    if database.ByteSize() <= limit_bytes:
         return database
     return database_pb2.Database(
         name=database.name,
@@ -145,57 +150,61 @@ def fitted(database: database_pb2.Database, limit: int) -> database_pb2.Database
     )
 
 
-def _listed(database: database_pb2.Database) -> bool:
+def _is_listed_by_default(database: database_pb2.Database) -> bool:
     return database.name != SYSTEM and database.state != database_pb2.DATABASE_STATE_IMPORTING
 
 
-async def build_indexes(consensus: Consensus, state: ReplicatedState, proposals: Proposals) -> None:
+async def run_index_builds(consensus: Consensus, state: ReplicatedState, proposals: Proposer) -> None:
     """Fill new indexes and compute missing checksums, step by step, while this node leads. Runs until cancelled.
 
     Source: docs/decisions/0059-indexes-are-built-in-steps.md.
     """
     retry_at: dict[tuple[int, ...], float] = {}
     while True:
-        step = (_next_step(state) or _next_rebuild_step(state, retry_at)) if consensus.leads else None
+        step = (
+            (_find_next_build_step(state) or _find_next_rebuild_step(state, retry_at)) if consensus.is_leader else None
+        )
         if step is None:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             continue
-        began = time.monotonic()
+        started_s = time.monotonic()
         try:
-            await proposals.propose(timeout_s=_PATIENCE_S, **step)
+            await proposals.propose(timeout_s=_PROPOSE_TIMEOUT_S, **step)
         except QuiesceError as error:
             _log.info("a build in steps is interrupted", step=next(iter(step)), error=str(error))
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_ERROR_BACKOFF_S)
         else:
             # Other commands get at least half of the time.
-            await asyncio.sleep(time.monotonic() - began)
+            await asyncio.sleep(time.monotonic() - started_s)
 
 
-def _next_rebuild_step(state: ReplicatedState, retry_at: dict[tuple[int, ...], float]) -> dict[str, Any] | None:
+def _find_next_rebuild_step(state: ReplicatedState, retry_at: dict[tuple[int, ...], float]) -> dict[str, Any] | None:
     """Return the fields of the command that continues the rebuild of a `ci` index, or None. See docs/decisions/0088.
 
     `retry_at` has the time of the next attempt for each rebuild with a duplicate key. This function updates it.
     """
-    with state.store.view() as view:
-        rebuilds = view.rebuilds()
+    with state.store.open_view() as view:
+        rebuilds = view.read_unfinished_rebuilds()
     for ids, status in rebuilds.items():
         if status.failure:
             if ids not in retry_at:
                 _log.warning("a unique index has a duplicate key; run `quiesce doctor`", index=status.fields["index"])
             elif time.monotonic() < retry_at[ids]:
                 continue
-            retry_at[ids] = time.monotonic() + _RETRY_S
-        step = BuildIndex(database_id=ids[0], index_id=ids[1], records=INDEXED_AT_ONCE, bytes=_STEP_BYTES)
+            retry_at[ids] = time.monotonic() + _REBUILD_RETRY_S
+        step = BuildIndex(database_id=ids[0], index_id=ids[1], records=INDEX_BUILD_BATCH_RECORDS, bytes=_STEP_BYTES)
         return {"rebuild_index": step}
     return None
 
 
-def _next_step(state: ReplicatedState) -> dict[str, Any] | None:
+def _find_next_build_step(state: ReplicatedState) -> dict[str, Any] | None:
     """Return the fields of the next command, or None. Indexes come first, because clients wait for them."""
     for schema in state.store.state.databases.values():
-        for index in schema.builds:
-            step = BuildIndex(database_id=schema.id, index_id=index.id, records=INDEXED_AT_ONCE, bytes=_STEP_BYTES)
-            return {"build_index": step, "level": BUILDS_LEVEL}
+        for index in schema.building_indexes:
+            step = BuildIndex(
+                database_id=schema.id, index_id=index.id, records=INDEX_BUILD_BATCH_RECORDS, bytes=_STEP_BYTES
+            )
+            return {"build_index": step, "level": INDEX_BUILDS_LEVEL}
     if state.level.level >= CHECKSUMS_LEVEL and not state.store.state.has_checksums:
         return {"compute_checksums": ComputeChecksums(records=_CHECKSUM_STEP_RECORDS, bytes=_STEP_BYTES)}
     return None

@@ -7,15 +7,15 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from nodes.levels import FIRST_LEVEL, next_level
+from nodes.levels import FIRST_LEVEL, compute_next_level
 from nodes.raft import Consensus
-from nodes.service.requests import Proposals
-from nodes.service.serving import Voter, check_caught_up, check_majority, check_removal
+from nodes.service.requests import Proposer
+from nodes.service.serving import MemberProgress, check_learner_caught_up, check_majority_reachable, check_voter_removal
 from nodes.service.serving_control import ServingControl
 from nodes.state import ReplicatedState, membership
-from nodes.state.leases import drained_node
+from nodes.state.leases import get_drained_node_id
 from quiesce import __version__, errors
-from quiesce.addresses import client_address, internal_address
+from quiesce.addresses import to_client_address, to_internal_address
 from quiesce.errors import (
     ClusterDegraded,
     InvalidRequest,
@@ -24,13 +24,13 @@ from quiesce.errors import (
     NotLeader,
     QuiesceError,
 )
-from quiesce.snapshot.history import Lineage
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from quiesce_core.snapshot.history import Lineage
 
-_PATIENCE_S = 1.0
-_LOOK_S = 0.05
-_LOOK_AT_LEVELS_S = 0.2
+_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
+_LEVEL_POLL_INTERVAL_S = 0.2
 _log = structlog.get_logger("members")
 
 
@@ -46,7 +46,7 @@ class ClusterMembers:
         nobackup: bool,
         consensus: Consensus,
         state: ReplicatedState,
-        proposals: Proposals,
+        proposals: Proposer,
         serving_control: ServingControl,
     ) -> None:
         self._node_id = node_id
@@ -58,52 +58,58 @@ class ClusterMembers:
         self._proposals = proposals
         self._serving_control = serving_control
 
-    def response(self) -> node_pb2.MemberList:
+    def build_member_list(self) -> node_pb2.MemberList:
         """Return the members of the cluster. The leader adds the progress of each."""
-        held, seen, addresses = self._state.membership, self._serving_control.nodes(), self._consensus.members()
-        if held is None:
+        current, progress, addresses = (
+            self._state.membership,
+            self._serving_control.get_member_progress(),
+            self._consensus.get_member_addresses(),
+        )
+        if current is None:
             learners, ids = set[int](), sorted(addresses)
         else:
-            learners, ids = set(membership.learners(held)), [node.node_id for node in held.nodes]
+            learners, ids = set(membership.list_learner_ids(current)), [node.node_id for node in current.nodes]
             # Consensus learns of a new member a moment after the state. A joining node needs its address at once.
-            addresses = {node.node_id: node.address for node in held.nodes} | dict(addresses)
+            addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
         members = []
         for node in ids:
-            member = member_message(node, addresses[node])
+            member = build_member_message(node, addresses[node])
             member.learner = node in learners
-            if node in seen:
-                member.match_index, member.active = seen[node].match_index, seen[node].active
+            if node in progress:
+                member.match_index, member.active = progress[node].match_index, progress[node].active
             if node == self._node_id:
                 member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
             members.append(member)
         store_state = self._state.store.state
         return node_pb2.MemberList(
             members=members,
-            leader_id=self._consensus.status().leader_id,
+            leader_id=self._consensus.get_status().leader_id,
             cluster_id=self._lineage.cluster_id,
             cluster_name=self._lineage.name,
             ancestors=[
                 node_pb2.ClusterAncestor(cluster_id=ancestor.cluster_id, index=ancestor.index)
                 for ancestor in self._lineage.ancestors
             ],
-            removed_node_ids=held.removed if held is not None else (),
+            removed_node_ids=current.removed if current is not None else (),
             level=self._state.level,
-            drained_node_id=drained_node(store_state.lease),
+            drained_node_id=get_drained_node_id(store_state.lease),
             applied_index=store_state.applied[0],
         )
 
-    def voters(self) -> dict[int, Voter]:
+    def get_voters_as_leader(self) -> dict[int, MemberProgress]:
         """Return the voters as this leader sees them.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader.
         """
-        if voters := self._serving_control.voters():
+        if voters := self._serving_control.get_voter_progress():
             return voters
-        leader = self._consensus.status().leader_id
+        leader = self._consensus.get_status().leader_id
         if leader in (0, self._node_id):
             raise NoLeader
-        raise NotLeader(node_id=self._node_id, leader_address=self._consensus.addresses().get(leader, "unknown"))
+        raise NotLeader(
+            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
+        )
 
     async def add(self, request: node_pb2.AddNodeRequest, timeout_s: float) -> node_pb2.MemberList:
         """Add a learner. Without an id, it gets a new one, and replaces a dead member that has its address.
@@ -112,30 +118,32 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
         """
-        self.voters()
+        self.get_voters_as_leader()
         if not request.node_id:
             return await self._add_without_id(request.address, timeout_s)
-        wanted = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
-        held = self._state.membership
-        if held is not None and wanted in held.nodes:
+        new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
+        current = self._state.membership
+        if current is not None and new_node in current.nodes:
             # The answer to an earlier attempt was lost.
-            return self.response()
-        return await self._change(MembershipChange(add=wanted), timeout_s)
+            return self.build_member_list()
+        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
 
     async def _add_without_id(self, address: str, timeout_s: float) -> node_pb2.MemberList:
         """Add a node that has no data. After a crash between the two changes, the next call only adds it."""
-        held = self._state.membership
-        for old in held.nodes if held is not None else ():
-            if client_address(old.address) == client_address(address):
-                await self._check_replacement(old)
-                progress = self._serving_control.nodes().get(old.node_id)
-                if old.learner and progress is not None and not progress.match_index:
+        current = self._state.membership
+        for old_node in current.nodes if current is not None else ():
+            if to_client_address(old_node.address) == to_client_address(address):
+                await self._check_replacement(old_node)
+                progress = self._serving_control.get_member_progress().get(old_node.node_id)
+                if old_node.learner and progress is not None and not progress.match_index:
                     # An earlier call has added it, and it has not started yet.
-                    return self.response()
+                    return self.build_member_list()
                 # Without a dead voter, the others need no more votes than before.
-                await self._change(MembershipChange(remove=old.node_id), timeout_s)
-        new = Membership.Node(node_id=membership.new_id(self._state.membership), address=address, learner=True)
-        return await self._change(MembershipChange(add=new), timeout_s)
+                await self._propose_membership_change(MembershipChange(remove=old_node.node_id), timeout_s)
+        new_node = Membership.Node(
+            node_id=membership.find_unused_node_id(self._state.membership), address=address, learner=True
+        )
+        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
 
     async def promote(self, node_id: int, timeout_s: float) -> node_pb2.MemberList:
         """Turn a learner that has caught up into a voter. A voter stays as it is.
@@ -144,17 +152,17 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
             UnknownNode, MembershipChangeRefused: the node cannot become a voter, or not yet.
         """
-        voters, change = self.voters(), MembershipChange(promote=node_id)
+        voters, change = self.get_voters_as_leader(), MembershipChange(promote=node_id)
         if node_id in voters:
-            return self.response()
-        membership.changed(self._state.membership, change)
+            return self.build_member_list()
+        membership.apply_change(self._state.membership, change)
 
-        def check(seen: Mapping[int, Voter], _last: bool) -> None:
-            check_caught_up(node_id, seen.get(node_id), self._consensus.status().last_index)
-            check_majority(self._voters_after(change), seen)
+        def check_promotable(progress: Mapping[int, MemberProgress], _is_last_attempt: bool) -> None:
+            check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
+            check_majority_reachable(self._list_voters_after(change), progress)
 
-        await self._patiently(check)
-        return await self._change(change, timeout_s)
+        await self._retry_check(check_promotable)
+        return await self._propose_membership_change(change, timeout_s)
 
     async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
         """Remove a node. A node that was already removed is no error. A leader hands over leadership and refuses.
@@ -163,16 +171,16 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
             UnknownNode, MembershipChangeRefused: the node cannot be removed, or only with `force`.
         """
-        self.voters()
-        held, change = self._state.membership, MembershipChange(remove=node_id)
-        if held is not None and node_id in held.removed:
-            return self.response()
-        membership.changed(held, change)
-        if held is not None and node_id in membership.voters(held):
+        self.get_voters_as_leader()
+        current, change = self._state.membership, MembershipChange(remove=node_id)
+        if current is not None and node_id in current.removed:
+            return self.build_member_list()
+        membership.apply_change(current, change)
+        if current is not None and node_id in membership.list_voter_ids(current):
             await self._check_removal(change, force=force)
         if node_id == self._node_id:
-            await self._hand_over(timeout_s)
-        return await self._change(change, timeout_s)
+            await self._transfer_leadership(timeout_s)
+        return await self._propose_membership_change(change, timeout_s)
 
     async def change_address(self, request: node_pb2.ChangeNodeAddressRequest, timeout_s: float) -> node_pb2.MemberList:
         """Change the address of a node.
@@ -181,11 +189,11 @@ class ClusterMembers:
             NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
         """
-        self.voters()
-        wanted = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
-        membership.readdressed(self._state.membership, wanted)
-        await self._proposals.propose(timeout_s=timeout_s, change_addresses=wanted)
-        return self.response()
+        self.get_voters_as_leader()
+        new_addresses = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
+        membership.change_addresses(self._state.membership, new_addresses)
+        await self._proposals.propose(timeout_s=timeout_s, change_addresses=new_addresses)
+        return self.build_member_list()
 
     async def hold_level(self, request: node_pb2.HoldLevelRequest, timeout_s: float) -> node_pb2.ClusterLevel:
         """Hold the level of the cluster, or let it rise again.
@@ -197,37 +205,39 @@ class ClusterMembers:
         await self._proposals.propose(timeout_s=timeout_s, hold_level=request)
         return self._state.level
 
-    async def keep_level(self) -> None:
+    async def raise_level_when_supported(self) -> None:
         """Raise the level of the cluster as soon as all members support it, while this node is the leader."""
         while True:
-            held, present = self._state.membership, self._state.level
-            if held is not None and self._consensus.leads:
-                supported = {n: level or FIRST_LEVEL for n, level in self._consensus.supported_levels().items()}
-                level = next_level(present, [node.node_id for node in held.nodes], supported)
-                if level > present.level:
+            current, current_level = self._state.membership, self._state.level
+            if current is not None and self._consensus.is_leader:
+                supported = {
+                    node_id: level or FIRST_LEVEL for node_id, level in self._consensus.get_supported_levels().items()
+                }
+                level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
+                if level > current_level.level:
                     await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
-            await asyncio.sleep(_LOOK_AT_LEVELS_S)
+            await asyncio.sleep(_LEVEL_POLL_INTERVAL_S)
 
     async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
         try:
-            await self._proposals.propose(timeout_s=_PATIENCE_S, raise_level=level)
+            await self._proposals.propose(timeout_s=_TIMEOUT_S, raise_level=level)
             _log.info("the level of the cluster has risen", to=level.level)
         except QuiesceError as error:
             _log.info("the level of the cluster has not risen yet", error=str(error))
 
-    async def _change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
+    async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
         # Check this first, so that a change that the state machine would refuse does not get into the log.
-        membership.changed(self._state.membership, change)
+        membership.apply_change(self._state.membership, change)
         outcome: Outcome = await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s)
         if outcome.HasField("failure"):
-            raise errors.from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+            raise errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
         kind = str(change.WhichOneof("change"))
         _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)
-        return self.response()
+        return self.build_member_list()
 
-    def _voters_after(self, change: MembershipChange) -> list[int]:
+    def _list_voters_after(self, change: MembershipChange) -> list[int]:
         """Return the future voters. Call it for each check, because another change may end while this one waits."""
-        return membership.voters(membership.changed(self._state.membership, change))
+        return membership.list_voter_ids(membership.apply_change(self._state.membership, change))
 
     async def _check_removal(self, change: MembershipChange, *, force: bool) -> None:
         """Check that the cluster can do without a voter.
@@ -236,32 +246,34 @@ class ClusterMembers:
             MembershipChangeRefused: too few of the remaining voters answer.
         """
 
-        def check(seen: Mapping[int, Voter], last: bool) -> None:
+        def check_removable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
-            dead = last and not (change.remove in seen and seen[change.remove].active)
-            check_removal(change.remove, self._voters_after(change), seen, spare=not (dead or force))
+            dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
+            check_voter_removal(
+                change.remove, self._list_voters_after(change), progress, require_spare=not (dead or force)
+            )
 
-        await self._patiently(check)
+        await self._retry_check(check_removable)
 
-    async def _check_replacement(self, old: Membership.Node) -> None:
+    async def _check_replacement(self, old_node: Membership.Node) -> None:
         """Check that a member is dead, and that the cluster can do without it.
 
         Raises:
             MembershipChangeRefused: it answers, or too few of the remaining voters do.
         """
-        change = MembershipChange(remove=old.node_id)
+        change = MembershipChange(remove=old_node.node_id)
 
-        def check(seen: Mapping[int, Voter], last: bool) -> None:
+        def check_replaceable(progress: Mapping[int, MemberProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
-            if not last or (old.node_id in seen and seen[old.node_id].active):
+            if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
                 raise MembershipChangeRefused(
-                    detail=f"node {old.node_id} runs at {old.address}. Stop it, or give the new node another address"
+                    detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, or give the new node another address"
                 )
-            check_removal(old.node_id, self._voters_after(change), seen, spare=False)
+            check_voter_removal(old_node.node_id, self._list_voters_after(change), progress, require_spare=False)
 
-        await self._patiently(check)
+        await self._retry_check(check_replaceable)
 
-    async def _hand_over(self, timeout_s: float) -> None:
+    async def _transfer_leadership(self, timeout_s: float) -> None:
         """Hand over leadership, because the next leader must remove this node.
 
         Raises:
@@ -269,15 +281,17 @@ class ClusterMembers:
             MembershipChangeRefused: no other node can lead.
             DeadlineExceeded: no other node took over in time. The call may be repeated.
         """
-        avoid = (self._serving_control.drained,)
+        avoid = (self._serving_control.drained_node_id,)
         try:
             leader = await self._consensus.transfer_leadership(avoid=avoid, timeout_s=timeout_s)
         except ClusterDegraded as error:
             detail = f"node {self._node_id} is the leader, and no other node can take over"
             raise MembershipChangeRefused(detail=detail) from error
-        raise NotLeader(node_id=self._node_id, leader_address=self._consensus.addresses().get(leader, "unknown"))
+        raise NotLeader(
+            node_id=self._node_id, leader_address=self._consensus.get_client_addresses().get(leader, "unknown")
+        )
 
-    async def _patiently(self, check: Callable[[Mapping[int, Voter], bool], None]) -> None:
+    async def _retry_check(self, check: Callable[[Mapping[int, MemberProgress], bool], None]) -> None:
         """Repeat a check for up to _PATIENCE_S, until it succeeds. Only nodes that send a message from now on count.
 
         A node that has just died still counts as active for up to an election timeout. That is too long for a change
@@ -287,31 +301,31 @@ class ClusterMembers:
             check: called with the nodes, and with whether this is the last attempt.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _PATIENCE_S
-        asked = self._consensus.status().tick
+        deadline = loop.time() + _TIMEOUT_S
+        start_tick = self._consensus.get_status().tick
         while True:
             # Raises an error if this node is no longer the leader.
-            self.voters()
-            last = loop.time() >= deadline
+            self.get_voters_as_leader()
+            is_last_attempt = loop.time() >= deadline
             try:
-                return check(self._serving_control.heard_since(asked), last)
+                return check(self._serving_control.get_member_progress_since(start_tick), is_last_attempt)
             except MembershipChangeRefused:
-                if last:
+                if is_last_attempt:
                     raise
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def member_message(node_id: int, address: str) -> node_pb2.Member:
+def build_member_message(node_id: int, address: str) -> node_pb2.Member:
     """Return a member as clients get it, with the two parts of its address."""
-    internal_port = int(internal_address(address).rpartition(":")[2])
-    return node_pb2.Member(node_id=node_id, address=client_address(address), internal_port=internal_port)
+    internal_port = int(to_internal_address(address).rpartition(":")[2])
+    return node_pb2.Member(node_id=node_id, address=to_client_address(address), internal_port=internal_port)
 
 
-def check_drainable(node_id: int, held: Membership | None) -> None:
+def check_drainable(node_id: int, current_membership: Membership | None) -> None:
     """Check that a node is not a learner. Learners are never drained.
 
     Raises:
         InvalidRequest: the node is a learner.
     """
-    if held is not None and node_id in membership.learners(held):
+    if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
         raise InvalidRequest(detail=f"node {node_id} has no vote yet; only voting nodes can be drained")

@@ -11,37 +11,37 @@ from dataclasses import dataclass, field
 
 from prometheus_client import Metric
 
-from nodes.data_directory import DataDirectory, Identity
+from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.levels import LEVEL
 from nodes.raft import Consensus
 from nodes.service.free_space import Watermark
 from nodes.service.members import ClusterMembers, check_drainable
-from nodes.service.requests import ClientCalls, Context, Proposals, time_left
-from nodes.service.serving import ServingGate, check_drain, check_ttl
+from nodes.service.requests import ClientCalls, Context, Proposer, get_remaining_timeout_s
+from nodes.service.serving import ServingGate, check_can_drain, check_ttl
 from nodes.service.serving_control import ServingControl
-from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRate
+from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
 from nodes.state import ReplicatedState
-from nodes.state.divergence import diverged_members
+from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
-from quiesce.daemon.metrics import gauge, single
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.limits import DRAIN_WATCHES
-from quiesce.repository.protection import Protection
-from quiesce.rpc.measurements import ClientLatencies
-from quiesce.rpc.tls import certificate_expires_s
+from quiesce.rpc.tls import read_certificate_expiry_s
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
+from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
+from quiesce_core.repository.protection import Protection
+from quiesce_core.server.measurements import ClientLatencies
 
-_PATIENCE_S = 1.0
-_LOOK_S = 0.05
+_DRAIN_CHECK_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
 
 
 @dataclass(kw_only=True, eq=False)
 class NodeService(node_pb2_grpc.NodeServicer):
     """Reports the state of the node, and controls members, leases, checkpoints and snapshots."""
 
-    identity: Identity
+    identity: NodeIdentity
     address: str
     version: str
     members: ClusterMembers
@@ -49,32 +49,32 @@ class NodeService(node_pb2_grpc.NodeServicer):
     data: DataDirectory
     consensus: Consensus
     state: ReplicatedState
-    proposals: Proposals
+    proposals: Proposer
     gate: ServingGate
     calls: ClientCalls
     serving_control: ServingControl
     snapshots: SnapshotRunner
     verification: VerificationWorker
-    worker_rate: WorkerRate
+    worker_rate: WorkerRateControl
     latencies: ClientLatencies
     watermark: Watermark
     _drain_watches: int = field(default=0, init=False)
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
-        self.calls.check_cluster(context)
-        return self.status()
+        self.calls.check_cluster_id(context)
+        return self.get_status()
 
-    def status(self) -> node_pb2.NodeStatus:
+    def get_status(self) -> node_pb2.NodeStatus:
         """Return the node's status."""
-        status = self.consensus.status()
-        with self.state.store.view() as view:
-            lease, log_time_ms = view.lease(), view.log_time_ms()
+        status = self.consensus.get_status()
+        with self.state.store.open_view() as view:
+            lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
         return node_pb2.NodeStatus(
             node_id=self.identity.node_id,
             cluster_id=self.identity.cluster_id,
             cluster_name=self.identity.lineage.name,
-            address=self.consensus.addresses().get(self.identity.node_id, self.address),
+            address=self.consensus.get_client_addresses().get(self.identity.node_id, self.address),
             role=status.role,
             serving=int(self.gate.state),  # type: ignore[arg-type]
             term=status.term,
@@ -85,9 +85,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
             log_bytes=status.log_bytes,
             lease=lease,
             log_time_ms=log_time_ms,
-            members=self.members.response().members,
+            members=self.members.build_member_list().members,
             version=self.version,
-            checkpoints=self.data.checkpoint_epochs(),
+            checkpoints=self.data.list_checkpoint_epochs(),
             history=[
                 node_pb2.StateChange(state=int(change.state), at_ms=change.at_ms, reason=change.reason)  # type: ignore[arg-type]
                 for change in self.gate.history
@@ -95,106 +95,110 @@ class NodeService(node_pb2_grpc.NodeServicer):
             disk=node_pb2.DiskSpace(
                 free_bytes=self.watermark.free, reserve_bytes=self.watermark.reserve, full=self.watermark.full
             ),
-            certificate_expires_ms=int((certificate_expires_s() or 0) * 1000),
+            certificate_expires_ms=int((read_certificate_expiry_s() or 0) * 1000),
             supported_level=LEVEL,
             cluster_level=self.state.level,
             clock_ms=clock_ms(),
             long_reads=self.calls.count_long_reads(),
             allows_soft_drain=self.state.level.level >= SOFT_DRAIN_LEVEL,
-            diverged_nodes=diverged_members(self.state.store.state),
+            diverged_nodes=list_diverged_members(self.state.store.state),
             has_checksums=self.state.store.state.has_checksums,
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
         """Return the members of the cluster. The leader adds the progress of each."""
-        self.calls.check_cluster(context)
-        return self.members.response()
+        self.calls.check_cluster_id(context)
+        return self.members.build_member_list()
 
     async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
         """Return the members as soon as the drained node is not the one in the request, or after its wait."""
-        self.calls.check_cluster(context)
+        self.calls.check_cluster_id(context)
         if self.gate.stopping:
-            raise self.calls.refusal()
+            raise self.calls.build_not_serving_error()
         if self._drain_watches >= DRAIN_WATCHES:
-            raise self.calls.overloaded(self._drain_watches)
+            raise self.calls.build_overloaded_error(self._drain_watches)
         self._drain_watches += 1
         try:
-            wait_s = min(request.wait_ms / 1000, time_left(context))
+            wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
             await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
         finally:
             self._drain_watches -= 1
-        return self.members.response()
+        return self.members.build_member_list()
 
     async def TransferLeadership(
         self, request: node_pb2.TransferLeadershipRequest, context: Context
     ) -> node_pb2.TransferLeadershipResponse:
         """Hand leadership to a follower that is not drained."""
-        self.calls.check_cluster(context)
-        to, drained = request.to_node_id, self.serving_control.drained
-        if to == drained:
-            raise InvalidRequest(detail=f"node {to} is drained and cannot be the leader")
-        diverged = self.serving_control.diverged
-        if to in diverged:
-            raise InvalidRequest(detail=f"node {to} has diverged and cannot be the leader")
+        self.calls.check_cluster_id(context)
+        target_id, drained = request.to_node_id, self.serving_control.drained_node_id
+        if target_id == drained:
+            raise InvalidRequest(detail=f"node {target_id} is drained and cannot be the leader")
+        diverged = self.serving_control.diverged_node_ids
+        if target_id in diverged:
+            raise InvalidRequest(detail=f"node {target_id} has diverged and cannot be the leader")
         leader = await self.consensus.transfer_leadership(
-            to, without=(drained, *diverged), timeout_s=time_left(context)
+            target_id, without=(drained, *diverged), timeout_s=get_remaining_timeout_s(context)
         )
         return node_pb2.TransferLeadershipResponse(leader_id=leader)
 
     async def AddNode(self, request: node_pb2.AddNodeRequest, context: Context) -> node_pb2.MemberList:
         """Add a learner."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         return await self.members.add(request, timeout_s)
 
     async def PromoteNode(self, request: node_pb2.PromoteNodeRequest, context: Context) -> node_pb2.MemberList:
         """Turn a learner into a voter."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         return await self.members.promote(request.node_id, timeout_s)
 
     async def RemoveNode(self, request: node_pb2.RemoveNodeRequest, context: Context) -> node_pb2.MemberList:
         """Remove a node permanently."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         return await self.members.remove(request.node_id, timeout_s, force=request.force)
 
     async def ChangeNodeAddress(
         self, request: node_pb2.ChangeNodeAddressRequest, context: Context
     ) -> node_pb2.MemberList:
         """Change the address of a node."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         return await self.members.change_address(request, timeout_s)
 
     async def HoldLevel(self, request: node_pb2.HoldLevelRequest, context: Context) -> node_pb2.ClusterLevel:
         """Hold the level of the cluster, or let it rise again."""
-        return await self.members.hold_level(request, self.calls.change(context, request))
+        return await self.members.hold_level(request, self.calls.admit_change(context, request))
 
     async def Drain(self, request: node_pb2.DrainRequest, context: Context) -> node_pb2.ReplicaLease:
         """Grant the lease on a node. The node is drained only if the cluster can do without it."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
         check_drainable(request.node_id, self.state.membership)
-        await self._admit(request.node_id, min(timeout_s / 2, _PATIENCE_S), keep_serving=request.keep_serving)
+        await self._wait_until_drainable(
+            request.node_id, min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), keep_serving=request.keep_serving
+        )
         level = SOFT_DRAIN_LEVEL if request.soft else 0
         return (await self.proposals.propose(timeout_s=timeout_s, drain=request, level=level)).lease
 
     async def RenewDrain(self, request: node_pb2.RenewDrainRequest, context: Context) -> node_pb2.ReplicaLease:
         """Extend a valid lease, or move it to another node."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         check_ttl(request.ttl_ms)
         if request.move_to:
             check_drainable(request.move_to, self.state.membership)
-            patience_s, keep_serving = min(timeout_s / 2, _PATIENCE_S), request.keep_serving
-            await self._admit(request.move_to, patience_s, moving=request.epoch, keep_serving=keep_serving)
+            check_timeout_s, keep_serving = min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), request.keep_serving
+            await self._wait_until_drainable(
+                request.move_to, check_timeout_s, moving_epoch=request.epoch, keep_serving=keep_serving
+            )
         return (await self.proposals.propose(timeout_s=timeout_s, renew_drain=request)).lease
 
     async def Undrain(self, request: node_pb2.UndrainRequest, context: Context) -> node_pb2.UndrainResponse:
         """Release a lease."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         await self.proposals.propose(timeout_s=timeout_s, undrain=request)
         return node_pb2.UndrainResponse()
 
     async def Checkpoint(self, request: node_pb2.CheckpointRequest, context: Context) -> node_pb2.CheckpointPosition:
         """Write a checkpoint command to the log, and return its log position with the calendar time."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         taken_ms = self.proposals.calendar_ms()
         applied = (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
         # The outcome is shared with the state machine, so it must not change.
@@ -207,7 +211,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: node_pb2.CheckRepositoryRequest, context: Context
     ) -> node_pb2.CheckRepositoryResponse:
         """Check that this node can write to a repository."""
-        self.calls.check_cluster(context)
+        self.calls.check_cluster_id(context)
         await self.snapshots.check_repository(request.repository, Protection.from_message(request.protection))
         return node_pb2.CheckRepositoryResponse()
 
@@ -215,13 +219,13 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: node_pb2.TakeSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.SnapshotProgress]:
         """Run the snapshot worker on the checkpoint."""
-        self.calls.check_cluster(context)
+        self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
-        await self.consensus.read_barrier(timeout_s=time_left(context))
-        self.serving_control.look()
-        if self.identity.node_id in self.serving_control.diverged:
+        await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        self.serving_control.refresh_lease()
+        if self.identity.node_id in self.serving_control.diverged_node_ids:
             raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup has found that")
-        async with aclosing(self.snapshots.take(request)) as reports:
+        async with aclosing(self.snapshots.create_snapshot(request)) as reports:
             async for progress in reports:
                 yield progress
 
@@ -229,8 +233,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: node_pb2.DeleteCheckpointRequest, context: Context
     ) -> node_pb2.DeleteCheckpointResponse:
         """Remove the checkpoint of an epoch, if it exists."""
-        self.calls.check_cluster(context)
-        await self.snapshots.delete(request)
+        self.calls.check_cluster_id(context)
+        await self.snapshots.delete_checkpoint(request)
         await self.verification.remove_checkpoint(request.epoch)
         return node_pb2.DeleteCheckpointResponse()
 
@@ -238,9 +242,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: verify_pb2.ComputeContentIdRequest, context: Context
     ) -> AsyncIterator[verify_pb2.ContentIdProgress]:
         """Return the content id of this node's checkpoint."""
-        self.calls.check_cluster(context)
+        self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
-        await self.consensus.read_barrier(timeout_s=time_left(context))
+        await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         async with aclosing(self.verification.compute_content_id(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -249,7 +253,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: verify_pb2.RecordVerificationRequest, context: Context
     ) -> verify_pb2.RecordVerificationResponse:
         """Record which replicas differ from the majority."""
-        timeout_s = self.calls.change(context, request)
+        timeout_s = self.calls.admit_change(context, request)
         await self.proposals.propose(timeout_s=timeout_s, record_verification=request)
         return verify_pb2.RecordVerificationResponse()
 
@@ -257,15 +261,15 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self, request: latency_pb2.GetClientLatencyRequest, context: Context
     ) -> latency_pb2.GetClientLatencyResponse:
         """Return the latencies of client calls on this node."""
-        self.calls.check_cluster(context)
-        return self.latencies.answer(request.since, time.monotonic())
+        self.calls.check_cluster_id(context)
+        return self.latencies.build_latency_response(request.since, time.monotonic())
 
     async def SetWorkerRate(
         self, request: latency_pb2.SetWorkerRateRequest, context: Context
     ) -> latency_pb2.SetWorkerRateResponse:
         """Change the read rate of the workers on this node."""
-        self.calls.check_cluster(context)
-        return latency_pb2.SetWorkerRateResponse(workers=self.worker_rate.change(request))
+        self.calls.check_cluster_id(context)
+        return latency_pb2.SetWorkerRateResponse(workers=self.worker_rate.set_rate(request))
 
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context
@@ -275,45 +279,49 @@ class NodeService(node_pb2_grpc.NodeServicer):
             yield node_pb2.RestoreProgress()
         raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
 
-    async def _admit(self, node_id: int, patience_s: float, *, moving: int = 0, keep_serving: bool) -> None:
-        """Check that a node can get the lease. `moving` is the epoch of a lease that will move to it from another node.
+    async def _wait_until_drainable(
+        self, node_id: int, timeout_s: float, *, moving_epoch: int = 0, keep_serving: bool
+    ) -> None:
+        """Check that a node can get the lease. `moving_epoch` is the epoch of a lease that will move to it from another node.
 
-        A new leader must first hear from the other nodes, so the check is repeated for `patience_s` seconds.
+        A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + patience_s
+        deadline = loop.time() + timeout_s
         while True:
-            with self.state.store.view() as view:
-                lease, log_time_ms = view.lease(), view.log_time_ms()
-            if lease is not None and lease.epoch == moving:
+            with self.state.store.open_view() as view:
+                lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
+            if lease is not None and lease.epoch == moving_epoch:
                 lease = None
             try:
-                check_drain(
+                check_can_drain(
                     node_id,
-                    voters=self.members.voters(),
-                    last_index=self.consensus.status().last_index,
+                    voters=self.members.get_voters_as_leader(),
+                    last_index=self.consensus.get_status().last_index,
                     max_lag=self.max_lag_entries,
                     lease=lease,
                     log_time_ms=log_time_ms,
                     calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
                     keep_serving=keep_serving,
-                    diverged=self.serving_control.diverged,
+                    diverged=self.serving_control.diverged_node_ids,
                 )
                 return
             except ClusterDegraded:
                 if loop.time() >= deadline:
                     raise
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def node_metrics(status: NodeStatus) -> list[Metric]:
+def build_node_metrics(status: NodeStatus) -> list[Metric]:
     """Return a node's status as metrics."""
     disk = status.disk
-    out = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
-    shown = [
-        gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
-        single("node_serving", "1 if the node answers clients.", status.serving == SERVING_STATE_SERVING),
-        gauge(
+    is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
+    metrics = [
+        build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
+        build_unlabeled_gauge(
+            "node_serving", "1 if the node answers clients.", status.serving == SERVING_STATE_SERVING
+        ),
+        build_gauge(
             "node_state",
             "1 for the current state of the node.",
             [
@@ -323,26 +331,35 @@ def node_metrics(status: NodeStatus) -> list[Metric]:
             ],
             ["state"],
         ),
-        single("node_drained", "1 if the node is drained for a backup or maintenance.", out),
-        single("raft_leads", "1 if the node is the leader.", status.role == NODE_ROLE_LEADER),
-        single("raft_has_leader", "1 if the node has a leader.", status.leader_id != 0),
-        single("raft_term", "Current term.", status.term),
-        single("raft_commit_index", "Last log entry that the node knows to be committed.", status.commit_index),
-        single("raft_applied_index", "Last log entry that the node has applied.", status.applied_index),
-        single("raft_log_bytes", "Size of the Raft log on the disk.", status.log_bytes),
-        single("node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)),
-        single("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
-        single("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
-        single("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
+        build_unlabeled_gauge("node_drained", "1 if the node is drained for a backup or maintenance.", is_drained),
+        build_unlabeled_gauge("raft_leads", "1 if the node is the leader.", status.role == NODE_ROLE_LEADER),
+        build_unlabeled_gauge("raft_has_leader", "1 if the node has a leader.", status.leader_id != 0),
+        build_unlabeled_gauge("raft_term", "Current term.", status.term),
+        build_unlabeled_gauge(
+            "raft_commit_index", "Last log entry that the node knows to be committed.", status.commit_index
+        ),
+        build_unlabeled_gauge("raft_applied_index", "Last log entry that the node has applied.", status.applied_index),
+        build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on the disk.", status.log_bytes),
+        build_unlabeled_gauge(
+            "node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)
+        ),
+        build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
+        build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
+        build_unlabeled_gauge("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
     ]
     # Only the leader knows these values.
-    answers = [((str(member.node_id),), member.active) for member in status.members]
-    behind = [((str(member.node_id),), max(0, status.commit_index - member.match_index)) for member in status.members]
+    active_samples = [((str(member.node_id),), member.active) for member in status.members]
+    lag_samples = [
+        ((str(member.node_id),), max(0, status.commit_index - member.match_index)) for member in status.members
+    ]
     if status.role == NODE_ROLE_LEADER:
-        shown += [
-            gauge("raft_member_answers", "1 if the member answers the leader.", answers, ["node"]),
-            gauge(
-                "raft_member_lag_entries", "Committed log entries that the member has not stored yet.", behind, ["node"]
+        metrics += [
+            build_gauge("raft_member_answers", "1 if the member answers the leader.", active_samples, ["node"]),
+            build_gauge(
+                "raft_member_lag_entries",
+                "Committed log entries that the member has not stored yet.",
+                lag_samples,
+                ["node"],
             ),
         ]
-    return [*shown]
+    return [*metrics]

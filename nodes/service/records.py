@@ -15,34 +15,41 @@ from typing import Any, TypeVar, cast
 
 import structlog
 
-from nodes.service.combined import CombinedCalls, cut_off
-from nodes.service.databases import fitted
-from nodes.service.requests import ClientCalls, Context, Proposals, Reads, succeeded, time_left
-from nodes.service.validation import (
-    check_database,
-    check_get,
-    check_index_keys,
-    check_lookup,
-    check_place,
-    check_write,
-    may_be_too_heavy,
+from nodes.service.batching import BatchExecutor, is_truncated_by_size
+from nodes.service.databases import strip_definition_if_too_large
+from nodes.service.requests import (
+    ClientCalls,
+    Context,
+    Proposer,
+    ViewProvider,
+    get_remaining_timeout_s,
+    raise_on_failure,
 )
-from nodes.service.views import OpenViews, online, send
+from nodes.service.validation import (
+    check_index_key_bytes,
+    may_exceed_index_key_limit,
+    validate_and_encode_write,
+    validate_database_name,
+    validate_get_request,
+    validate_lookup_request,
+    validate_rid,
+)
+from nodes.service.views import OpenViews, get_online_database, send_stream_message
 from nodes.store import StoreView
-from nodes.store.view import Packed
+from nodes.store.view import PackedRecords
 from quiesce.errors import (
     AnswerTooLarge,
     InvalidRequest,
     MaxResponseBytesExceeded,
 )
-from quiesce.limits import ANSWER_BYTES, LARGE_ANSWERS
-from quiesce.rpc import response_limit
-from quiesce.rpc.access import CALLER
-from quiesce.rpc.measurements import ClientLatencies
+from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
+from quiesce.rpc import get_max_response_bytes
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
+from quiesce_core.server.access import CALLER
+from quiesce_core.server.measurements import ClientLatencies
 
 # Callers that read their answers slowly must not block others until their deadlines.
-PATIENCE_S = 2.0
+SLOT_TIMEOUT_S = 2.0
 MESSAGE_RECORDS = 2_000
 MESSAGE_BYTES = 512 << 10
 Message = TypeVar("Message")
@@ -54,7 +61,7 @@ _INLINE_BYTES = 256 << 10
 _FIELD_BYTES = 6
 _log = structlog.get_logger("records")
 Request = TypeVar("Request", record_pb2.GetRequest, record_pb2.LookupRequest)
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 class RecordsService(record_pb2_grpc.RecordsServicer):
@@ -63,8 +70,8 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
     def __init__(
         self,
         calls: ClientCalls,
-        reads: Reads,
-        proposals: Proposals,
+        reads: ViewProvider,
+        proposals: Proposer,
         threads: Executor,
         latencies: ClientLatencies,
         *,
@@ -76,57 +83,61 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self._threads = threads
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
-        self._large = LargeAnswers(calls)
-        self._combined = CombinedCalls(self, calls, reads, proposals, latencies)
+        self._large_slots = LargeResponseSlots(calls)
+        self._batch_executor = BatchExecutor(self, calls, reads, proposals, latencies)
 
     async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
         """Read records by id, all at the same log index."""
-        check_get(request)
-        async with self._views.view(request, context) as view:
-            return await self._read(context, view, _get, request, inline=len(request.ids) <= _INLINE_READS)
+        validate_get_request(request)
+        async with self._views.acquire_view(request, context) as view:
+            return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
 
     async def Lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
         """Read records by the keys of an index."""
-        check_lookup(request)
-        async with self._views.view(request, context) as view:
+        validate_lookup_request(request)
+        async with self._views.acquire_view(request, context) as view:
             inline = len(request.keys) == 1 and 0 < request.limit <= _INLINE_READS
-            return await self._read(context, view, _lookup, request, inline=inline)
+            return await self._run_read(context, view, _look_up_keys, request, inline=inline)
 
     async def Scan(self, request: record_pb2.ScanRequest, context: Context) -> None:  # type: ignore[override]
         """Stream records from one view."""
         # Uses `context.write`, because a generator that waits in `yield` for a slow caller could not be cancelled.
-        check_scan(request)
-        async with self._views.view(request, context) as view:
+        validate_scan_request(request)
+        async with self._views.acquire_view(request, context) as view:
             try:
-                database = online(view, request.database)
+                database = get_online_database(view, request.database)
             except BaseException:
                 view.close()
                 raise
-            await stream(context, view, scan_messages(view, request, database), self._threads, self._scan_stall_s)
+            await stream_messages(
+                context, view, generate_scan_responses(view, request, database), self._threads, self._scan_stall_s
+            )
 
     async def ScanIndex(self, request: record_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the entries of an index from one view."""
-        check_database(request.database)
+        validate_database_name(request.database)
         if not request.index_name:
             raise InvalidRequest(detail="the index name is missing")
-        async with self._views.view(request, context) as view:
+        async with self._views.acquire_view(request, context) as view:
             try:
-                online(view, request.database)
+                get_online_database(view, request.database)
             except BaseException:
                 view.close()
                 raise
-            await stream(context, view, index_messages(view, request), self._threads, self._scan_stall_s)
+            await stream_messages(
+                context, view, generate_index_scan_responses(view, request), self._threads, self._scan_stall_s
+            )
 
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
         """Keep one state open, for several of the reads above."""
-        await self._views.hold(request, context)
+        await self._views.keep_view_open(request, context)
 
     async def Combine(
         self, request: record_pb2.CombineRequest, context: Context
     ) -> AsyncIterator[record_pb2.CombineResponse]:
         """Execute independent requests at the same time, and yield the answers as they come."""
-        async for answer in self._combined.execute(request, context):
-            yield answer
+        async for response in self._batch_executor.execute(request, context):
+            yield response
 
     def admit_write(self, context: Context) -> None:
         """Check a call of `Write` before its message is read, because a batch may be large.
@@ -134,48 +145,48 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         Raises:
             WrongCluster, NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
         """
-        self._calls.check_cluster(context)
-        self._proposals.check_write()
+        self._calls.check_cluster_id(context)
+        self._proposals.check_accepts_writes()
 
     async def Write(self, request: record_pb2.WriteRequest, context: Context) -> record_pb2.WriteResponse:
         """Propose a batch of operations. `admit_write` has already checked the call."""
-        self._reads.check_session(request)
-        encoded = check_write(request)
-        timeout_s = time_left(context)
-        schema = self._reads.schema(request.database)
-        if schema is not None and schema.message.indexes and may_be_too_heavy(schema, request):
+        self._reads.check_session_owner(request)
+        encoded = validate_and_encode_write(request)
+        timeout_s = get_remaining_timeout_s(context)
+        schema = self._reads.find_schema(request.database)
+        if schema is not None and schema.message.indexes and may_exceed_index_key_limit(schema, request):
             # This may decode all documents.
-            await asyncio.wrap_future(self._threads.submit(check_index_keys, schema, request))
+            await asyncio.wrap_future(self._threads.submit(check_index_key_bytes, schema, request))
         (outcome,) = await self._proposals.propose_writes(
-            [encoded], growing=bool(request.operations), timeout_s=timeout_s
+            [encoded], needs_space=bool(request.operations), timeout_s=timeout_s
         )
-        return succeeded(outcome).write
+        return raise_on_failure(outcome).write
 
     async def OpenSession(
         self, request: record_pb2.OpenSessionRequest, context: Context
     ) -> record_pb2.OpenSessionResponse:
         """Propose a new session."""
-        timeout_s = self._calls.change(context, request)
+        timeout_s = self._calls.admit_change(context, request)
         if (caller := CALLER.get()) is not None:
-            # `Sessions.owner` reads it.
+            # `Sessions.get_owner` reads it.
             request.client = f"{caller.name}\n{request.client}"
         return (await self._proposals.propose(timeout_s=timeout_s, open_session=request)).open_session
 
-    async def _read(
+    async def _run_read(
         self,
         context: Context,
         view: StoreView,
-        read: Callable[[StoreView, Request, int], Answer],
+        read: Callable[[StoreView, Request, int], Response],
         request: Request,
         *,
         inline: bool,
-    ) -> Answer:
+    ) -> Response:
         """Read on the event loop if that is fast, otherwise in a thread.
 
         Close the view after the thread has finished.
         """
-        future: Future[Answer] | None = None
-        limit = _limit(request)
+        future: Future[Response] | None = None
+        limit = _get_response_limit(request)
         try:
             if inline:
                 try:
@@ -184,11 +195,11 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                     if limit <= _INLINE_BYTES:
                         raise
             if limit > _INLINE_BYTES:
-                await self._large.enter(context)
+                await self._large_slots.acquire(context)
             future = self._threads.submit(read, view, request, limit)
             return await asyncio.wrap_future(future)
         except AnswerTooLarge:
-            if limit == ANSWER_BYTES:
+            if limit == READ_RESPONSE_BYTES:
                 raise
             raise MaxResponseBytesExceeded(limit=limit) from None
         finally:
@@ -199,31 +210,31 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                 future.add_done_callback(lambda _: view.close())
 
 
-def _limit(request: record_pb2.GetRequest | record_pb2.LookupRequest) -> int:
-    return min(response_limit(request), ANSWER_BYTES)
+def _get_response_limit(request: record_pb2.GetRequest | record_pb2.LookupRequest) -> int:
+    return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
 
 
-def _get(view: StoreView, request: record_pb2.GetRequest, max_bytes: int) -> record_pb2.GetResponse:
+def _get_records(view: StoreView, request: record_pb2.GetRequest, max_bytes: int) -> record_pb2.GetResponse:
     records, missing = view.get(request.database, request.ids, max_bytes)
     return record_pb2.GetResponse(index=view.index, records=records, missing=missing)
 
 
-def _lookup(view: StoreView, request: record_pb2.LookupRequest, max_bytes: int) -> record_pb2.LookupResponse:
+def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes: int) -> record_pb2.LookupResponse:
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
-    if max_bytes < _limit(request) and cut_off(request, matches):
+    if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
         raise AnswerTooLarge(records=len(matches), limit=max_bytes)
     return record_pb2.LookupResponse(index=view.index, matches=matches)
 
 
-class LargeAnswers:
+class LargeResponseSlots:
     """Gives each large answer a place until the caller has read it or has gone."""
 
     def __init__(self, calls: ClientCalls) -> None:
         self._calls = calls
-        self._places = asyncio.Semaphore(LARGE_ANSWERS)
+        self._slots = asyncio.Semaphore(LARGE_RESPONSES)
         self.waiting = 0
 
-    async def enter(self, context: Context) -> None:
+    async def acquire(self, context: Context) -> None:
         """Wait for a place. It is released at the end of the call.
 
         Raises:
@@ -231,30 +242,32 @@ class LargeAnswers:
         """
         self.waiting += 1
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                await self._places.acquire()
+            async with asyncio.timeout(SLOT_TIMEOUT_S):
+                await self._slots.acquire()
         except TimeoutError:
-            raise self._calls.overloaded(self.waiting) from None
+            raise self._calls.build_overloaded_error(self.waiting) from None
         finally:
             self.waiting -= 1
-        context.add_done_callback(cast("Any", lambda _: self._places.release()))
+        context.add_done_callback(cast("Any", lambda _: self._slots.release()))
 
 
-def check_scan(request: record_pb2.ScanRequest) -> None:
+def validate_scan_request(request: record_pb2.ScanRequest) -> None:
     """Check the request for a scan.
 
     Raises:
         InvalidRequest: it names no database or no target, or a record id is out of range.
     """
-    check_database(request.database)
+    validate_database_name(request.database)
     target = request.WhichOneof("target")
     if target is None or (target == "whole_database" and not request.whole_database):
         raise InvalidRequest(detail="it must select a record cluster, a class or the whole database")
-    check_place("target", request.cluster, 0)
-    check_place("after", request.after.cluster, request.after.position)
+    validate_rid("target", request.cluster, 0)
+    validate_rid("after", request.after.cluster, request.after.position)
 
 
-def target_clusters(view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database) -> list[int]:
+def select_clusters_to_scan(
+    view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
+) -> list[int]:
     """Return the ids of the record clusters to scan, ascending. Those of a class include its subclasses.
 
     Raises:
@@ -264,12 +277,12 @@ def target_clusters(view: StoreView, request: record_pb2.ScanRequest, database: 
         case "cluster":
             return [request.cluster]
         case "class_name":
-            return sorted(view.class_clusters(request.database, request.class_name))
+            return sorted(view.list_class_clusters(request.database, request.class_name))
         case _:
             return sorted(cluster.id for cluster in database.clusters)
 
 
-def scan_messages(
+def generate_scan_responses(
     view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
 ) -> Generator[bytes]:
     """Yield the answers to a scan as encoded ScanResponse messages. There is at least one, even without records.
@@ -277,60 +290,66 @@ def scan_messages(
     Raises:
         MaxResponseBytesExceeded: a record does not fit into the largest message that the caller accepts.
     """
-    limit = response_limit(request)
-    head = record_pb2.ScanResponse(index=view.index).SerializeToString()
-    shown = fitted(database, limit - len(head) - _FIELD_BYTES)
-    parts = [record_pb2.ScanResponse(index=view.index, database=shown).SerializeToString()]
+    limit = get_max_response_bytes(request)
+    header = record_pb2.ScanResponse(index=view.index).SerializeToString()
+    definition = strip_definition_if_too_large(database, limit - len(header) - _FIELD_BYTES)
+    parts = [record_pb2.ScanResponse(index=view.index, database=definition).SerializeToString()]
     first, count, size = True, 0, len(parts[0])
     if size > limit:
         raise MaxResponseBytesExceeded(limit=limit)
-    for records, wire in _fitting(_packed(view, request, database), limit - len(head)):
-        if size + len(wire) > limit:
+    for records, encoded in _split_oversized_batches(
+        _scan_packed_records(view, request, database), limit - len(header)
+    ):
+        if size + len(encoded) > limit:
             yield b"".join(parts)
-            parts, first, count, size = [head], False, 0, len(head)
-        parts.append(wire)
-        count, size = count + records, size + len(wire)
+            parts, first, count, size = [header], False, 0, len(header)
+        parts.append(encoded)
+        count, size = count + records, size + len(encoded)
         if count >= MESSAGE_RECORDS or size >= MESSAGE_BYTES:
             yield b"".join(parts)
-            parts, first, count, size = [head], False, 0, len(head)
+            parts, first, count, size = [header], False, 0, len(header)
     if count or first:
         yield b"".join(parts)
 
 
-def _fitting(packed: Iterable[Packed], limit: int) -> Iterator[Packed]:
-    """Yield the same records, but one by one where several of them take more than `limit` bytes."""
-    for one in packed:
-        if len(one.wire) <= limit:
-            yield one
+def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int) -> Iterator[PackedRecords]:
+    """Yield the same records, but one by one where several of them take more than `limit_bytes` bytes."""
+    for batch in batches:
+        if len(batch.wire) <= limit_bytes:
+            yield batch
             continue
-        for record in record_pb2.ScanResponse.FromString(one.wire).records:
+        for record in record_pb2.ScanResponse.FromString(batch.wire).records:
             wire = record_pb2.ScanResponse(records=[record]).SerializeToString()
-            if len(wire) > limit:
-                raise MaxResponseBytesExceeded(limit=limit)
-            yield Packed(1, wire)
+            if len(wire) > limit_bytes:
+                raise MaxResponseBytesExceeded(limit=limit_bytes)
+            yield PackedRecords(1, wire)
 
 
-def _packed(view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database) -> Iterator[Packed]:
+def _scan_packed_records(
+    view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
+) -> Iterator[PackedRecords]:
     after = request.after if request.HasField("after") else None
-    left = request.limit or None
-    for cluster in target_clusters(view, request, database):
+    records_left = request.limit or None
+    for cluster in select_clusters_to_scan(view, request, database):
         if after is not None and cluster < after.cluster:
             continue
         position = after.position if after is not None and cluster == after.cluster else None
-        for packed in view.scan_packed(request.database, cluster, position, left):
+        for packed in view.scan_packed(request.database, cluster, position, records_left):
             yield packed
-            if left is not None:
-                left -= packed.records
-        if left == 0:
+            if records_left is not None:
+                records_left -= packed.records
+        if records_left == 0:
             return
 
 
-def index_messages(view: StoreView, request: record_pb2.ScanIndexRequest) -> Generator[record_pb2.ScanIndexResponse]:
+def generate_index_scan_responses(
+    view: StoreView, request: record_pb2.ScanIndexRequest
+) -> Generator[record_pb2.ScanIndexResponse]:
     """Yield the answers to a scan of an index. There is at least one."""
     index = view.index
     message = record_pb2.ScanIndexResponse(index=index)
     size = 0
-    for entry in _flat(view.scan_index(request.database, request.index_name)):
+    for entry in _flatten_batches(view.scan_index(request.database, request.index_name)):
         message.entries.append(entry)
         size += len(entry.key) + 16
         if size >= MESSAGE_BYTES:
@@ -339,12 +358,12 @@ def index_messages(view: StoreView, request: record_pb2.ScanIndexRequest) -> Gen
     yield message
 
 
-def _flat(batches: Iterable[list[record_pb2.IndexEntry]]) -> Iterator[record_pb2.IndexEntry]:
+def _flatten_batches(batches: Iterable[list[record_pb2.IndexEntry]]) -> Iterator[record_pb2.IndexEntry]:
     for batch in batches:
         yield from batch
 
 
-async def stream(
+async def stream_messages(
     context: Context, view: StoreView, messages: Generator[Message], threads: Executor, stall_s: float
 ) -> None:
     """Send the messages. A thread prepares the next message while one is sent.
@@ -356,7 +375,7 @@ async def stream(
     """
     pending: Future[Message | None] | None = None
 
-    def close(_: object) -> None:
+    def close_scan(_: object) -> None:
         # An open scan keeps an iterator of the view, which the next scan of a shared view needs.
         messages.close()
         view.close()
@@ -365,9 +384,9 @@ async def stream(
         pending = threads.submit(next, messages, None)
         while (message := await asyncio.wrap_future(pending)) is not None:
             pending = threads.submit(next, messages, None)
-            await send(context, message, stall_s)
+            await send_stream_message(context, message, stall_s)
     finally:
         if pending is None:
-            close(None)
+            close_scan(None)
         else:
-            pending.add_done_callback(close)
+            pending.add_done_callback(close_scan)

@@ -2,8 +2,8 @@
 
 * `ClientCalls` checks that a call means this cluster, and that this node serves reads now.
 * `UserTokens` finds the user who calls.
-* `Reads` provides views that are recent enough.
-* `Proposals` turns a request into a command in the log, and returns its result.
+* `ViewProvider` provides views that are recent enough.
+* `Proposer` turns a request into a command in the log, and returns its result.
 
 The time in a command comes from a clock that follows the clocks of a majority, and never stops or goes back. A lease
 ends in log time. If all clocks are set back by an hour, log time must still advance. Otherwise the lease of a dead
@@ -25,11 +25,11 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from nodes.levels import check_level
+from nodes.levels import set_and_check_level
 from nodes.raft import Consensus
-from nodes.service.serving import Serving, ServingGate
+from nodes.service.serving import GateState, ServingGate
 from nodes.state import ReplicatedState
-from nodes.state.commands import check_known
+from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
 from nodes.store.schema import DatabaseSchema
 from quiesce import errors
@@ -46,12 +46,12 @@ from quiesce.errors import (
     SessionExpired,
     WrongCluster,
 )
-from quiesce.rpc import Server
-from quiesce.rpc.access import CALLER, Caller, token_id
+from quiesce.rpc import RpcServer
 from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
+from quiesce_core.server.access import CALLER, Caller, hash_token
 
 Context = grpc.aio.ServicerContext[Any, Any]
 CLUSTER_ID_KEY = "quiesce-cluster-id"
@@ -59,29 +59,29 @@ NODE, RECORDS = "quiesce.v1.Node", "quiesce.v1.Records"
 # Their health says whether the node serves clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
 # The maximum number of seconds for a call without a deadline, or with a longer one.
-LONGEST_WAIT_S = 10.0
+MAX_WAIT_S = 10.0
 _RETRY_MS = 100
 # A scan or a view is long after this many seconds. Backups prefer a node without long ones.
 _LONG_READ_S = 0.2
 # One task checks for all readers. The entries that they wait for take longer than this to pass through the log.
-_LOOK_S = 0.005
+_POLL_INTERVAL_S = 0.005
 # The clocks of the majority are asked this often. In between, the log clock continues by itself.
-_ASK_CLOCKS_S = 0.05
+_CLOCK_SYNC_INTERVAL_S = 0.05
 # If this node does not know a token, it may be new, and the node asks the leader. Maximum number of such questions at
 # the same time.
-_DOUBTFUL = 20
-_DOUBT_S = 2.0
+_MAX_TOKEN_REFRESHES = 20
+_TOKEN_REFRESH_TIMEOUT_S = 2.0
 # Commands that make the store grow, or keep old tables from being deleted. All others must work while the disk is full:
 # leases end, nodes are replaced, and dropping a database frees space.
-_GROWING = frozenset(
+_SPACE_CONSUMING_COMMANDS = frozenset(
     {"open_session", "create_database", "alter_schema", "build_index", "publish_database", "drain", "checkpoint"}
 )
 
 
-def time_left(context: Context) -> float:
+def get_remaining_timeout_s(context: Context) -> float:
     """Return the seconds that a call may still wait for the cluster."""
     remaining = context.time_remaining()
-    return LONGEST_WAIT_S if remaining is None else max(0.0, min(remaining, LONGEST_WAIT_S))
+    return MAX_WAIT_S if remaining is None else max(0.0, min(remaining, MAX_WAIT_S))
 
 
 class ClientCalls:
@@ -90,7 +90,7 @@ class ClientCalls:
     Args:
         node_id: this node.
         cluster_id: the value that a caller's `quiesce-cluster-id` must have, if it is sent.
-        others: returns the addresses of the other members, for the errors of refused reads.
+        other_addresses: returns the addresses of the other members, for the errors of refused reads.
         gate: the serving gate. It applies to reads but not to changes, because a drained leader must still write.
         has_leader: returns whether this node knows a leader.
         on_damage: called with disk damage that a read has found. The node must stop then.
@@ -102,7 +102,7 @@ class ClientCalls:
         *,
         node_id: int,
         cluster_id: str,
-        others: Callable[[], str],
+        other_addresses: Callable[[], str],
         gate: ServingGate,
         has_leader: Callable[[], bool],
         on_damage: Callable[[QuiesceError], None],
@@ -116,16 +116,16 @@ class ClientCalls:
         self.reads: set[asyncio.Timeout] = set()
         self._node_id = node_id
         self._cluster_id = cluster_id
-        self._others = others
+        self._other_addresses = other_addresses
         self._has_leader = has_leader
         self._on_damage = on_damage
 
     def count_long_reads(self) -> int:
         """Return the number of scans and views that have been open for more than a moment."""
         now_s = time.monotonic()
-        return sum(now_s - began_s >= _LONG_READ_S for began_s in self.scans.values())
+        return sum(now_s - started_s >= _LONG_READ_S for started_s in self.scans.values())
 
-    def check_cluster(self, context: Context) -> None:
+    def check_cluster_id(self, context: Context) -> None:
         """Check that the caller means this cluster.
 
         Raises:
@@ -135,55 +135,55 @@ class ClientCalls:
             if key == CLUSTER_ID_KEY and value != self._cluster_id:
                 raise WrongCluster(actual=self._cluster_id, expected=value)
 
-    def change(self, context: Context, request: Message) -> float:
+    def admit_change(self, context: Context, request: Message) -> float:
         """Admit a call that proposes a command. Return the number of seconds that it may wait.
 
         Raises:
             WrongCluster: the call is for another cluster.
             InvalidRequest: the request has a field that this node does not know.
         """
-        self.check_cluster(context)
-        check_known(request)
-        return time_left(context)
+        self.check_cluster_id(context)
+        encode_rejecting_unknown_fields(request)
+        return get_remaining_timeout_s(context)
 
-    def read(self, context: Context) -> ReadCall:
+    def admit_read(self, context: Context) -> ReadCall:
         """Return the context manager for a read of records or schema."""
         return ReadCall(self, context, scan=False)
 
-    def scan(self, context: Context) -> ReadCall:
+    def admit_scan(self, context: Context) -> ReadCall:
         """Return the context manager for a read that streams."""
         return ReadCall(self, context, scan=True)
 
-    def read_in_view(self, context: Context) -> ReadCall:
+    def admit_read_in_view(self, context: Context) -> ReadCall:
         """Return the context manager for a read from an open view.
 
         It also begins while this node is being drained, because the call that holds the view may still finish.
         """
         return ReadCall(self, context, scan=False, gated=False)
 
-    def cut_reads(self) -> None:
+    def cancel_reads(self) -> None:
         """End all running reads with OutOfService."""
         now = asyncio.get_running_loop().time()
         for scope in list(self.reads):
             scope.reschedule(now)
 
-    def damaged(self, error: QuiesceError) -> QuiesceError:
+    def report_damage(self, error: QuiesceError) -> QuiesceError:
         """Record disk damage found by a read, and return the error that sends the client to another node."""
         self._on_damage(error)
-        return OutOfService(node_id=self._node_id, why=f"disk error: {error}", others=self._others())
+        return OutOfService(node_id=self._node_id, why=f"disk error: {error}", others=self._other_addresses())
 
-    def overloaded(self, waiting: int) -> Overloaded:
+    def build_overloaded_error(self, waiting: int) -> Overloaded:
         """Return the error for a call beyond a limit."""
         return Overloaded(node_id=self._node_id, waiting=waiting, retry_ms=_RETRY_MS)
 
-    def refusal(self) -> QuiesceError:
+    def build_not_serving_error(self) -> QuiesceError:
         """Return the error that sends a read to another node."""
-        if self.gate.state is Serving.CATCHING_UP and not self._has_leader():
+        if self.gate.state is GateState.CATCHING_UP and not self._has_leader():
             return NoLeader()
-        why = self.gate.why
-        if self.gate.state is Serving.CATCHING_UP:
-            why = f"it is catching up: {why}"
-        return OutOfService(node_id=self._node_id, why=why, others=self._others())
+        reason = self.gate.reason
+        if self.gate.state is GateState.CATCHING_UP:
+            reason = f"it is catching up: {reason}"
+        return OutOfService(node_id=self._node_id, why=reason, others=self._other_addresses())
 
 
 class ReadCall:
@@ -204,16 +204,16 @@ class ReadCall:
 
     async def __aenter__(self) -> float:
         calls = self._calls
-        calls.check_cluster(self._context)
+        calls.check_cluster_id(self._context)
         if self._scan and len(calls.scans) >= calls.max_scans:
-            raise calls.overloaded(len(calls.scans))
-        if self._gated and not calls.gate.enter():
-            raise calls.refusal()
+            raise calls.build_overloaded_error(len(calls.scans))
+        if self._gated and not calls.gate.try_begin_read():
+            raise calls.build_not_serving_error()
         if self._scan:
             calls.scans[self] = time.monotonic()
         calls.reads.add(self._scope)
         await self._scope.__aenter__()
-        return time_left(self._context)
+        return get_remaining_timeout_s(self._context)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -222,27 +222,27 @@ class ReadCall:
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:
-            raise calls.refusal() from None
+            raise calls.build_not_serving_error() from None
         else:
             if isinstance(error, DamagedStore | DiskFailed):
-                raise calls.damaged(error) from error
+                raise calls.report_damage(error) from error
         finally:
             calls.scans.pop(self, None)
             calls.reads.discard(self._scope)
             if self._gated:
-                calls.gate.leave()
+                calls.gate.end_read()
 
 
-class Reads:
+class ViewProvider:
     """Returns views."""
 
     def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:
         self._consensus = consensus
         # Keep the state, not its store, because a state transfer replaces the store.
         self._state = state
-        self._applied = AppliedIndexes(self._index)
+        self._applied = AppliedIndexWaiter(self._get_applied_index)
 
-    async def view(
+    async def open_view(
         self, consistency: record_pb2.ReadConsistency.ValueType, timeout_s: float, min_index: int = 0
     ) -> StoreView:
         """Return a view at log index `min_index` or later. The caller must close it (`with`).
@@ -251,18 +251,18 @@ class Reads:
             NoLeader, DeadlineExceeded: a majority did not confirm in time that this node is up to date.
             DeadlineExceeded: this node has not applied `min_index` in time.
         """
-        ends = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         if consistency != record_pb2.READ_CONSISTENCY_STALE:
-            await self._consensus.read_barrier(timeout_s=timeout_s)
+            await self._consensus.await_read_barrier(timeout_s=timeout_s)
         if min_index:
-            await self._applied.wait(min_index, max(0.0, ends - time.monotonic()))
-        return self._state.store.view()
+            await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
+        return self._state.store.open_view()
 
-    def schema(self, database: str) -> DatabaseSchema | None:
+    def find_schema(self, database: str) -> DatabaseSchema | None:
         """Return the schema of a database as this node knows it now, or None if there is no such database."""
         return self._state.store.state.databases.get(database)
 
-    def check_session(self, request: record_pb2.WriteRequest) -> None:
+    def check_session_owner(self, request: record_pb2.WriteRequest) -> None:
         """Check that the caller has opened the session of a write, because anyone can guess the ids of sessions.
 
         Raises:
@@ -271,62 +271,64 @@ class Reads:
         caller = CALLER.get()
         if caller is None or not request.session_id:
             return
-        if self._state.session_owner(request.session_id) not in ("", caller.name):
+        if self._state.get_session_owner(request.session_id) not in ("", caller.name):
             raise SessionExpired(session_id=request.session_id)
 
-    def _index(self) -> int:
+    def _get_applied_index(self) -> int:
         # Use the index of a view. An entry becomes visible in views shortly after it was applied.
-        with self._state.store.view() as view:
+        with self._state.store.open_view() as view:
             return view.applied[0]
 
 
 class UserTokens:
     """Finds the user of a token, for the guard of the server. Users are replicated state, so this is fast."""
 
-    def __init__(self, reads: Reads, state: ReplicatedState) -> None:
+    def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
         self._reads = reads
         self._state = state
-        self._doubtful = asyncio.Semaphore(_DOUBTFUL)
+        self._refresh_slots = asyncio.Semaphore(_MAX_TOKEN_REFRESHES)
         # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
-        self._seen: Mapping[str, Account] = {}
+        self._cached_accounts: Mapping[str, Account] = {}
         self._tokens: dict[str, tuple[Caller, int]] = {}
 
-    async def find(self, token: str) -> Caller:
+    async def authenticate(self, token: str) -> Caller:
         """Return the user of a token.
 
         Raises:
             NotAuthenticated: the token is unknown or has expired, or its user is locked.
             NoLeader: this node does not know the token, and cannot ask the leader.
         """
-        found = self._known(token)
-        if found is None:
-            async with self._doubtful:
+        caller = self._find_cached_caller(token)
+        if caller is None:
+            async with self._refresh_slots:
                 try:
-                    (await self._reads.view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, _DOUBT_S)).close()
+                    (
+                        await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, _TOKEN_REFRESH_TIMEOUT_S)
+                    ).close()
                 except QuiesceError:
                     # Another node may know the token.
                     raise NoLeader from None
-            found = self._known(token)
-        if found is None:
+            caller = self._find_cached_caller(token)
+        if caller is None:
             raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
-        return found
+        return caller
 
-    def _known(self, token: str) -> Caller | None:
+    def _find_cached_caller(self, token: str) -> Caller | None:
         accounts = self._state.store.state.accounts
-        if accounts is not self._seen:
-            self._seen = accounts
+        if accounts is not self._cached_accounts:
+            self._cached_accounts = accounts
             self._tokens = {
                 info.id: (caller, info.expires_ms)
                 for account in accounts.values()
                 if not account.user.locked
-                for caller in [Caller.of(account.user)]
+                for caller in [Caller.from_user(account.user)]
                 for info in account.user.tokens
             }
-        caller, expires_ms = self._tokens.get(token_id(token), (None, 0))
+        caller, expires_ms = self._tokens.get(hash_token(token), (None, 0))
         return None if expires_ms and expires_ms <= clock_ms() else caller
 
 
-class AppliedIndexes:
+class AppliedIndexWaiter:
     """Wakes each reader when its index is applied.
 
     Args:
@@ -337,7 +339,7 @@ class AppliedIndexes:
         self._applied = applied
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._order = itertools.count()
-        self._looking: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
 
     async def wait(self, index: int, timeout_s: float) -> None:
         """Wait until `index` is applied.
@@ -350,8 +352,8 @@ class AppliedIndexes:
             return
         reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (index, next(self._order), reader))
-        if self._looking is None:
-            self._looking = asyncio.create_task(self._look())
+        if self._poll_task is None:
+            self._poll_task = asyncio.create_task(self._wake_waiting_readers())
         try:
             async with asyncio.timeout(timeout_s):
                 await reader
@@ -364,74 +366,74 @@ class AppliedIndexes:
                 self._waiting = [entry for entry in self._waiting if entry[2] is not reader]
                 heapq.heapify(self._waiting)
 
-    async def _look(self) -> None:
+    async def _wake_waiting_readers(self) -> None:
         while self._waiting:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             applied = self._applied()
             while self._waiting and self._waiting[0][0] <= applied:
                 reader = heapq.heappop(self._waiting)[2]
                 if not reader.done():
                     reader.set_result(None)
-        self._looking = None
+        self._poll_task = None
 
 
 class LogClock:
     """Unix milliseconds for commands.
 
     Args:
-        agreed_ms: returns the Unix milliseconds that the clocks of a majority have reached; 0: unknown.
+        get_quorum_time_ms: returns the Unix milliseconds that the clocks of a majority have reached; 0: unknown.
         monotonic: returns seconds.
     """
 
     def __init__(self, agreed_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
         self._agreed_ms = agreed_ms
         self._monotonic = monotonic
-        self._seen_ms = 0
-        self._seen_at = self._asked_at = monotonic()
-        self._asked_at -= _ASK_CLOCKS_S
+        self._observed_ms = 0
+        self._observed_at_s = self._synced_at_s = monotonic()
+        self._synced_at_s -= _CLOCK_SYNC_INTERVAL_S
 
     def observe(self, log_time_ms: int) -> None:
         """Record a time that the log has reached, whichever node proposed it."""
         now = self._monotonic()
-        if log_time_ms > self._seen_ms + int((now - self._seen_at) * 1000):
-            self._seen_ms, self._seen_at = log_time_ms, now
+        if log_time_ms > self._observed_ms + int((now - self._observed_at_s) * 1000):
+            self._observed_ms, self._observed_at_s = log_time_ms, now
 
     def now_ms(self) -> int:
         """Return the time for a command that is proposed now."""
         now = self._monotonic()
-        if now - self._asked_at >= _ASK_CLOCKS_S:
-            self._asked_at = now
+        if now - self._synced_at_s >= _CLOCK_SYNC_INTERVAL_S:
+            self._synced_at_s = now
             self.observe(self._agreed_ms())
-        return self._seen_ms + int((now - self._seen_at) * 1000)
+        return self._observed_ms + int((now - self._observed_at_s) * 1000)
 
 
-class Proposals:
+class Proposer:
     """Proposes commands with the time of the log clock.
 
-    `FreeSpaceWatch` sets `refusal`, the error for commands that need free space, and reads `growth`, the size of these
-    commands in bytes since its last look.
+    `FreeSpaceMonitor` sets `disk_full_error`, the error for commands that need free space, and reads `growth_bytes`,
+    the size of these commands in bytes since its last look.
     """
 
     def __init__(self, consensus: Consensus, clock: LogClock, level: Callable[[], ClusterLevel]) -> None:
-        self.refusal: QuiesceError | None = None
-        self.growth = 0
+        self.disk_full_error: QuiesceError | None = None
+        self.growth_bytes = 0
         self._consensus = consensus
         self._clock = clock
         self._level = level
 
     def calendar_ms(self) -> int:
         """Return the Unix milliseconds that the clocks of a majority have reached. Unlike log time, it can go back."""
-        return self._consensus.agreed_ms() or clock_ms()
+        return self._consensus.get_quorum_time_ms() or clock_ms()
 
-    def check_write(self) -> None:
+    def check_accepts_writes(self) -> None:
         """Check that a write would be accepted now.
 
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
         """
-        self._consensus.check_takes()
-        if self.refusal is not None:
-            raise type(self.refusal)(**self.refusal.fields)
+        self._consensus.check_can_propose()
+        if self.disk_full_error is not None:
+            raise type(self.disk_full_error)(**self.disk_full_error.fields)
 
     async def propose(self, *, timeout_s: float, **command: Any) -> peer_pb2.Outcome:
         """Propose one command, named as in `Command`, and return its outcome.
@@ -442,66 +444,66 @@ class Proposals:
             DeadlineExceeded, OutcomeUnknown: the command may take effect.
             QuiesceError: the state machine refused the command for this reason.
         """
-        growing = not _GROWING.isdisjoint(command)
-        if growing and self.refusal is not None:
-            self.check_write()
+        needs_space = not _SPACE_CONSUMING_COMMANDS.isdisjoint(command)
+        if needs_space and self.disk_full_error is not None:
+            self.check_accepts_writes()
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
         try:
-            check_level(proposed, self._level())
+            set_and_check_level(proposed, self._level())
         except LevelTooLow:
             # Only the leader's level counts. A node that joins has the first level until it has received the state.
-            self._consensus.check_takes()
+            self._consensus.check_can_propose()
             raise
-        if growing:
-            self.growth += proposed.ByteSize()
-        return succeeded(await self._consensus.propose(proposed, timeout_s=timeout_s))
+        if needs_space:
+            self.growth_bytes += proposed.ByteSize()
+        return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))
 
     async def propose_writes(
-        self, writes: Sequence[bytes], *, timeout_s: float, growing: bool = True
+        self, writes: Sequence[bytes], *, timeout_s: float, needs_space: bool = True
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
 
-        Writes without operations are not `growing`: they only settle their sequence numbers. Clients wait for that even
-        if the disk is full.
+        Writes without operations are not `needs_space`: they only settle their sequence numbers. Clients wait for that
+        even if the disk is full.
 
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
-        if growing:
-            if self.refusal is not None:
-                self.check_write()
-            self.growth += sum(map(len, writes))
+        if needs_space:
+            if self.disk_full_error is not None:
+                self.check_accepts_writes()
+            self.growth_bytes += sum(map(len, writes))
         return await self._consensus.propose_writes(writes, time_ms=self._clock.now_ms(), timeout_s=timeout_s)
 
 
-def succeeded(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
+def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
     """Return an outcome that is no failure.
 
     Raises:
         QuiesceError: the state machine refused the command for this reason.
     """
     if outcome.HasField("failure"):
-        raise errors.from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+        raise errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
     return outcome
 
 
-async def start_refusing(server: Server, error: QuiesceError) -> None:
+async def start_rejecting_server(server: RpcServer, error: QuiesceError) -> None:
     """Start the server of a node that cannot serve clients yet. Calls to services that it does not have get `error`.
 
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
     """
-    server.grpc.add_generic_rpc_handlers((RefuseClients(error),))
-    if server.guard is not None:
-        server.guard.refusal = error
+    server.grpc.add_generic_rpc_handlers((RejectingRpcHandler(error),))
+    if server.authorizer is not None:
+        server.authorizer.not_ready_error = error
     for service in CLIENT_SERVICES:
         await server.set_serving(service, False)
     await server.set_serving("", True)
     await server.start([NODE])
 
 
-class RefuseClients(grpc.GenericRpcHandler):
+class RejectingRpcHandler(grpc.GenericRpcHandler):
     """Answers all calls to the other services of a node with one error. Add the services that the node has first."""
 
     def __init__(self, error: QuiesceError) -> None:
@@ -511,7 +513,7 @@ class RefuseClients(grpc.GenericRpcHandler):
         """Return the refusal for calls to the services of Quiesce, and None for health and reflection."""
         refused = handler_call_details.method.startswith("/quiesce.v1.")
         # In gRPC's wire format a single message is a stream of one, so this handler fits every method.
-        return grpc.stream_stream_rpc_method_handler(self._answer) if refused else None
+        return grpc.stream_stream_rpc_method_handler(self._reject_call) if refused else None
 
-    async def _answer(self, _messages: Any, _context: Context) -> None:
+    async def _reject_call(self, _messages: Any, _context: Context) -> None:
         raise self._error

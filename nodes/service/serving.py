@@ -6,7 +6,7 @@ A node that can no longer follow the log also changes from SERVING to CATCHING_U
 through CATCHING_UP, so it never serves before it has the entries that it missed. The names of the states are those of
 `ServingState` in proto/quiesce/v1/node.proto.
 
-The state says where clients should send new calls: health checks pass only in SERVING. `ServingGate.admits` says
+The state says where clients should send new calls: health checks pass only in SERVING. `ServingGate.admits_reads` says
 whether a read that arrives is answered. The two differ only because of a soft drain, the drain of a backup. It ends no
 read and refuses none, so the node is DRAINED at once. See docs/decisions/0091-a-backup-drains-softly.md.
 
@@ -20,13 +20,19 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from quiesce.errors import ClusterDegraded, InvalidRequest, MembershipChangeRefused, UnknownNode, lease_in_use
+from quiesce.errors import (
+    ClusterDegraded,
+    InvalidRequest,
+    MembershipChangeRefused,
+    UnknownNode,
+    build_lease_in_use_error,
+)
 from quiesce.v1 import node_pb2
 
-_HISTORY = 64
+_HISTORY_LENGTH = 64
 
 
-class Serving(enum.IntEnum):
+class GateState(enum.IntEnum):
     """`quiesce.v1.ServingState`, with the same numbers."""
 
     SERVING = node_pb2.SERVING_STATE_SERVING
@@ -37,11 +43,11 @@ class Serving(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTaken:
+class LeaseGranted:
     """This node is drained in the applied state, under the lease of `epoch`. A `soft` drain refuses no read."""
 
     epoch: int
-    why: str
+    reason: str
     soft: bool = False
 
 
@@ -61,7 +67,7 @@ class CaughtUp:
 class FellBehind:
     """This node cannot follow the log at the moment."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +80,7 @@ class ServingTick:
     """Time has passed."""
 
 
-Event = LeaseTaken | LeaseEnded | CaughtUp | FellBehind | Stopping | ServingTick
+ServingEvent = LeaseGranted | LeaseEnded | CaughtUp | FellBehind | Stopping | ServingTick
 
 
 class ServingEffect(enum.Enum):
@@ -83,16 +89,16 @@ class ServingEffect(enum.Enum):
     STOP_SERVING = enum.auto()
     START_SERVING = enum.auto()
     # The grace period of running reads is over: end them with a retryable error.
-    CUT_READS = enum.auto()
+    CANCEL_READS = enum.auto()
     # Repeat a read barrier until it succeeds. Then send CaughtUp(gate.attempt) to the gate.
     CATCH_UP = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class GateTransition:
     """A change of state, for the history. `at_ms` is Unix milliseconds."""
 
-    state: Serving
+    state: GateState
     at_ms: int
     reason: str
 
@@ -113,136 +119,140 @@ class ServingGate:
         clock_ms: Callable[[], int],
         monotonic: Callable[[], float],
         grace_s: float,
-        state: Serving = Serving.CATCHING_UP,
-        why: str = "starting",
+        state: GateState = GateState.CATCHING_UP,
+        reason: str = "starting",
     ) -> None:
         self.state = state
-        self.why = why
-        self.running = 0
-        self.attempt = 1
+        self.reason = reason
+        self.running_reads = 0
+        self.catch_up_attempt = 1
         self.epoch: int | None = None
         self.stopping = False
         # Whether a read may begin. Only a successful catch-up sets it.
-        self.admits = state is Serving.SERVING
+        self.admits_reads = state is GateState.SERVING
         self._soft = False
-        self.history: deque[Change] = deque(maxlen=_HISTORY)
+        self.history: deque[GateTransition] = deque(maxlen=_HISTORY_LENGTH)
         self._clock_ms = clock_ms
         self._monotonic = monotonic
         self._grace_s = grace_s
-        self._cut_at: float | None = None
-        self._enter_state(state, why)
+        self._grace_deadline: float | None = None
+        self._enter_state(state, reason)
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         """Whether clients should send new calls to this node."""
-        return self.state is Serving.SERVING
+        return self.state is GateState.SERVING
 
-    def enter(self) -> bool:
+    def try_begin_read(self) -> bool:
         """Count a new read. Return False if it must not begin."""
-        if not self.admits:
+        if not self.admits_reads:
             return False
-        self.running += 1
+        self.running_reads += 1
         return True
 
-    def leave(self) -> None:
+    def end_read(self) -> None:
         """Count the end of a read."""
-        self.running -= 1
-        if self.state is Serving.DRAINING:
-            self._settle()
+        self.running_reads -= 1
+        if self.state is GateState.DRAINING:
+            self._finish_drain_if_idle()
 
-    def step(self, event: Event) -> list[ServingEffect]:
+    def step(self, event: ServingEvent) -> list[ServingEffect]:
         """Process an event. Return what the daemon must do, in this order."""
         match event:
             case Stopping():
-                return self._stop()
-            case LeaseTaken(epoch, why, soft):
-                return self._take(epoch, why, soft=soft)
+                return self._handle_stopping()
+            case LeaseGranted(epoch, reason, soft):
+                return self._handle_lease_granted(epoch, reason, soft=soft)
             case LeaseEnded():
-                return self._end()
+                return self._handle_lease_ended()
             case CaughtUp(attempt):
-                return self._serve(attempt)
-            case FellBehind(why):
-                return self._fall_behind(why)
+                return self._handle_caught_up(attempt)
+            case FellBehind(reason):
+                return self._handle_fell_behind(reason)
             case ServingTick():
-                return self._tick()
+                return self._handle_tick()
 
-    def _take(self, epoch: int, why: str, *, soft: bool) -> list[ServingEffect]:
+    def _handle_lease_granted(self, epoch: int, reason: str, *, soft: bool) -> list[ServingEffect]:
         if self.stopping or self.epoch == epoch:
             return []
         self.epoch, self._soft = epoch, soft
-        return self._drain_softly(why) if soft else self._close(why)
+        return self._start_soft_drain(reason) if soft else self._start_hard_drain(reason)
 
-    def _drain_softly(self, why: str) -> list[ServingEffect]:
-        effects = [ServingEffect.STOP_SERVING] if self.open else []
-        self._cut_at = None
-        self._enter_state(Serving.DRAINING, why)
-        self._enter_state(Serving.DRAINED, why)
-        if not self.admits:
+    def _start_soft_drain(self, reason: str) -> list[ServingEffect]:
+        effects = [ServingEffect.STOP_SERVING] if self.is_open else []
+        self._grace_deadline = None
+        self._enter_state(GateState.DRAINING, reason)
+        self._enter_state(GateState.DRAINED, reason)
+        if not self.admits_reads:
             # The node has just started, is behind, or had a hard drain until now.
-            self.attempt += 1
+            self.catch_up_attempt += 1
             effects.append(ServingEffect.CATCH_UP)
         return effects
 
-    def _end(self) -> list[ServingEffect]:
+    def _handle_lease_ended(self) -> list[ServingEffect]:
         if self.stopping or self.epoch is None:
             return []
         self.epoch = None
-        self.attempt += 1
-        self._cut_at = None
-        self._enter_state(Serving.CATCHING_UP, "the lease ended")
+        self.catch_up_attempt += 1
+        self._grace_deadline = None
+        self._enter_state(GateState.CATCHING_UP, "the lease ended")
         return [ServingEffect.CATCH_UP]
 
-    def _serve(self, attempt: int) -> list[ServingEffect]:
+    def _handle_caught_up(self, attempt: int) -> list[ServingEffect]:
         # This is the answer to an earlier catch-up. The node has been drained since, so it may have missed entries
         # again.
-        if attempt != self.attempt:
+        if attempt != self.catch_up_attempt:
             return []
         if self.stopping or (self.epoch is not None and not self._soft):
             return []
-        self.admits = True
-        if self.state is not Serving.CATCHING_UP:
+        self.admits_reads = True
+        if self.state is not GateState.CATCHING_UP:
             return []
-        self._enter_state(Serving.SERVING, "caught up")
+        self._enter_state(GateState.SERVING, "caught up")
         return [ServingEffect.START_SERVING]
 
-    def _fall_behind(self, why: str) -> list[ServingEffect]:
-        if not self.admits:
+    def _handle_fell_behind(self, reason: str) -> list[ServingEffect]:
+        if not self.admits_reads:
             return []
-        was_open = self.open
-        self.attempt += 1
+        was_open = self.is_open
+        self.catch_up_attempt += 1
         # Running reads continue, because their views are complete.
-        self.admits = False
-        self._enter_state(Serving.CATCHING_UP if self.epoch is None else Serving.DRAINED, why)
+        self.admits_reads = False
+        self._enter_state(GateState.CATCHING_UP if self.epoch is None else GateState.DRAINED, reason)
         return [ServingEffect.STOP_SERVING, ServingEffect.CATCH_UP] if was_open else [ServingEffect.CATCH_UP]
 
-    def _stop(self) -> list[ServingEffect]:
+    def _handle_stopping(self) -> list[ServingEffect]:
         if self.stopping:
             return []
         self.stopping = True
-        return self._close("the node is being stopped")
+        return self._start_hard_drain("the node is being stopped")
 
-    def _close(self, why: str) -> list[ServingEffect]:
-        was_open = self.open
-        self.admits = False
-        self._cut_at = self._monotonic() + self._grace_s
-        self._enter_state(Serving.DRAINING, why)
-        self._settle()
+    def _start_hard_drain(self, reason: str) -> list[ServingEffect]:
+        was_open = self.is_open
+        self.admits_reads = False
+        self._grace_deadline = self._monotonic() + self._grace_s
+        self._enter_state(GateState.DRAINING, reason)
+        self._finish_drain_if_idle()
         return [ServingEffect.STOP_SERVING] if was_open else []
 
-    def _tick(self) -> list[ServingEffect]:
-        if self.state is not Serving.DRAINING or self._cut_at is None or self._monotonic() < self._cut_at:
+    def _handle_tick(self) -> list[ServingEffect]:
+        if (
+            self.state is not GateState.DRAINING
+            or self._grace_deadline is None
+            or self._monotonic() < self._grace_deadline
+        ):
             return []
-        self._cut_at = None
-        return [ServingEffect.CUT_READS]
+        self._grace_deadline = None
+        return [ServingEffect.CANCEL_READS]
 
-    def _settle(self) -> None:
-        if self.state is Serving.DRAINING and self.running == 0:
-            self._cut_at = None
-            self._enter_state(Serving.DRAINED, self.why)
+    def _finish_drain_if_idle(self) -> None:
+        if self.state is GateState.DRAINING and self.running_reads == 0:
+            self._grace_deadline = None
+            self._enter_state(GateState.DRAINED, self.reason)
 
-    def _enter_state(self, state: Serving, why: str) -> None:
-        self.state, self.why = state, why
-        self.history.append(Change(state, self._clock_ms(), why))
+    def _enter_state(self, state: GateState, reason: str) -> None:
+        self.state, self.reason = state, reason
+        self.history.append(GateTransition(state, self._clock_ms(), reason))
 
 
 # A shorter lease could end during an election, before its owner knows of it.
@@ -251,7 +261,7 @@ MAX_TTL_MS = 24 * 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
-class Voter:
+class MemberProgress:
     """A voter as the leader sees it: its last known log index, and whether it answers."""
 
     match_index: int
@@ -268,10 +278,10 @@ def check_ttl(ttl_ms: int) -> None:
         raise InvalidRequest(detail=f"ttl_ms is {ttl_ms}, not between {MIN_TTL_MS} and {MAX_TTL_MS}")
 
 
-def check_drain(
+def check_can_drain(
     node_id: int,
     *,
-    voters: Mapping[int, Voter],
+    voters: Mapping[int, MemberProgress],
     last_index: int,
     max_lag: int,
     lease: node_pb2.ReplicaLease | None,
@@ -293,7 +303,7 @@ def check_drain(
         raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
     if lease is not None and log_time_ms < lease.expires_ms:
         ends_ms = (calendar_ms or log_time_ms) + lease.expires_ms - log_time_ms
-        raise lease_in_use(lease.node_id, lease.owner, lease.reason, ends_ms)
+        raise build_lease_in_use_error(lease.node_id, lease.owner, lease.reason, ends_ms)
     if keep_serving:
         return
     if len(voters) == 1:
@@ -309,61 +319,69 @@ def check_drain(
 
 
 # A learner may lack this many entries when it gets its vote. A busy log grows by more during the change itself.
-MAX_LAG = 1_000
+MAX_LEARNER_LAG = 1_000
 
 
-def check_caught_up(node_id: int, learner: Voter | None, last_index: int) -> None:
+def check_learner_caught_up(node_id: int, learner: MemberProgress | None, last_index: int) -> None:
     """Check that a learner has caught up, so that its vote is useful at once.
 
     Raises:
         MembershipChangeRefused: it does not answer, or lacks too many entries.
     """
-    have = learner.match_index if learner is not None else 0
+    match_index = learner.match_index if learner is not None else 0
     if learner is None or not learner.active:
-        raise _later(have, last_index, f"node {node_id} does not answer; it gets its vote when it runs")
+        raise _build_temporary_refusal(
+            match_index, last_index, f"node {node_id} does not answer; it gets its vote when it runs"
+        )
     if not learner.match_index:
         # Without a match index the node has no data. The lag says nothing then: the store may hold much more than the
         # log.
-        raise _later(have, last_index, f"node {node_id} has still to get a copy of the store before it can vote")
-    lag = last_index - have
-    if lag > MAX_LAG:
-        raise _later(have, last_index, f"node {node_id} has still to get {lag} entries of the log before it can vote")
+        raise _build_temporary_refusal(
+            match_index, last_index, f"node {node_id} has still to get a copy of the store before it can vote"
+        )
+    lag = last_index - match_index
+    if lag > MAX_LEARNER_LAG:
+        raise _build_temporary_refusal(
+            match_index, last_index, f"node {node_id} has still to get {lag} entries of the log before it can vote"
+        )
 
 
-def _later(have: int, last_index: int, detail: str) -> MembershipChangeRefused:
+def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> MembershipChangeRefused:
     """Return a temporary refusal. Only temporary refusals have the two index fields, which show the progress."""
-    return MembershipChangeRefused(detail=detail, match_index=have, last_index=last_index)
+    return MembershipChangeRefused(detail=detail, match_index=match_index, last_index=last_index)
 
 
-def check_removal(node_id: int, voters_after: Iterable[int], seen: Mapping[int, Voter], *, spare: bool) -> None:
-    """Check that the cluster can do without a voter: a majority of the others answers, and with `spare` one more.
+def check_voter_removal(
+    node_id: int, voters_after: Iterable[int], progress: Mapping[int, MemberProgress], *, require_spare: bool
+) -> None:
+    """Check that the cluster can do without a voter: a majority of the others answers, and with `require_spare` one more.
 
     Raises:
         MembershipChangeRefused: too few of the remaining voters answer.
     """
     voters = sorted(voters_after)
-    silent = check_majority(voters, seen)
-    if spare and len(voters) - len(silent) == len(voters) // 2 + 1:
-        active = " or ".join(str(node) for node in voters if node not in silent)
-        remedy = f"Start or remove node {' and '.join(map(str, silent))}" if silent else "Add another node"
+    unreachable = check_majority_reachable(voters, progress)
+    if require_spare and len(voters) - len(unreachable) == len(voters) // 2 + 1:
+        active = " or ".join(str(node) for node in voters if node not in unreachable)
+        remedy = f"Start or remove node {' and '.join(map(str, unreachable))}" if unreachable else "Add another node"
         raise MembershipChangeRefused(
             detail=f"node {node_id} runs, and the cluster needs it. Without it, a failure of node {active} would stop "
             f"all writes. {remedy} first, or pass --force"
         )
 
 
-def check_majority(voters_after: Iterable[int], seen: Mapping[int, Voter]) -> list[int]:
+def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int, MemberProgress]) -> list[int]:
     """Check that a majority of the future voters answers. Return those that do not.
 
     Raises:
         MembershipChangeRefused: too few answer, so the cluster could not commit anything after the change.
     """
     voters = sorted(voters_after)
-    silent = [node for node in voters if node not in seen or not seen[node].active]
-    needed = len(voters) // 2 + 1
-    if len(voters) - len(silent) < needed:
+    unreachable = [node for node in voters if node not in progress or not progress[node].active]
+    majority = len(voters) // 2 + 1
+    if len(voters) - len(unreachable) < majority:
         raise MembershipChangeRefused(
-            detail=f"{len(voters)} nodes would vote. Nodes that do not answer: {', '.join(map(str, silent))}. "
-            f"A majority needs {needed}. Start these nodes first, or remove a node that does not answer"
+            detail=f"{len(voters)} nodes would vote. Nodes that do not answer: {', '.join(map(str, unreachable))}. "
+            f"A majority needs {majority}. Start these nodes first, or remove a node that does not answer"
         )
-    return silent
+    return unreachable

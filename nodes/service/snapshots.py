@@ -23,11 +23,10 @@ from nodes.worker.process import (
     VERIFICATION,
     Report,
     WorkerProcess,
-    checkpoint_arguments,
-    protection_arguments,
-    repository_arguments,
+    build_checkpoint_arguments,
+    build_protection_arguments,
+    build_repository_arguments,
 )
-from quiesce.daemon.traces import traced
 from quiesce.errors import (
     DamagedStore,
     InvalidRequest,
@@ -41,16 +40,17 @@ from quiesce.errors import (
     RepositoryNotEncrypted,
     SnapshotWorkerFailed,
 )
-from quiesce.failpoints import reach
-from quiesce.paths import shared_repository
-from quiesce.repository import open_repository
-from quiesce.repository.protection import ANY_PROTECTION, Protection
 from quiesce.v1 import node_pb2
 from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.daemon.traces import trace_steps
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.protection import ANY_PROTECTION, Protection
 
-_LOOK_S = 0.2
-_DISK_LOOK_S = 1.0
+_LEASE_POLL_INTERVAL_S = 0.2
+_DISK_POLL_INTERVAL_S = 1.0
 _log = structlog.get_logger("verification")
 
 
@@ -68,7 +68,7 @@ class CheckpointWorker(Generic[Report]):
         node_id: int,
         cluster_id: str,
         data: DataDirectory,
-        rate: WorkerRate,
+        rate: WorkerRateControl,
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
         self._node_id = node_id
@@ -78,34 +78,34 @@ class CheckpointWorker(Generic[Report]):
         self._on_damage = on_damage
         # The epoch of the checkpoint that the worker reads, and the worker.
         self._running: tuple[int, WorkerProcess[Report]] | None = None
-        self._starting = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
 
     async def stop(self) -> None:
         """Stop the worker, because the daemon is stopping."""
-        await self._end(self._failed("the node was stopped"))
+        await self._kill_worker(self._build_worker_error("the node was stopped"))
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Remove a checkpoint, and stop the worker that reads it."""
         if self._running is not None and self._running[0] == epoch:
-            await self._end(NoCheckpoint(node_id=self._node_id, epoch=epoch))
+            await self._kill_worker(NoCheckpoint(node_id=self._node_id, epoch=epoch))
         await asyncio.to_thread(self._data.remove_checkpoint, epoch)
 
-    def _checkpoint_arguments(self, epoch: int) -> list[str]:
-        found = self._data.checkpoint(epoch)
-        if found is None:
+    def _build_checkpoint_arguments(self, epoch: int) -> list[str]:
+        checkpoint = self._data.find_checkpoint(epoch)
+        if checkpoint is None:
             raise NoCheckpoint(node_id=self._node_id, epoch=epoch)
-        return checkpoint_arguments(*found, node_id=self._node_id, cluster_id=self._cluster_id)
+        return build_checkpoint_arguments(*checkpoint, node_id=self._node_id, cluster_id=self._cluster_id)
 
-    def _failed(self, detail: str) -> SnapshotWorkerFailed:
+    def _build_worker_error(self, detail: str) -> SnapshotWorkerFailed:
         return SnapshotWorkerFailed(node_id=self._node_id, code=-1, detail=detail)
 
-    async def _end(self, reason: QuiesceError) -> None:
+    async def _kill_worker(self, reason: QuiesceError) -> None:
         if self._running is not None:
             worker = self._running[1]
             worker.kill(reason)
-            await worker.ended()
+            await worker.wait_terminated()
 
-    def _caller_left(self, epoch: int, worker: WorkerProcess[Report]) -> None:
+    def _release_worker(self, epoch: int, worker: WorkerProcess[Report]) -> None:
         worker.kill(LeaseLost(epoch=epoch))
         if self._running is not None and self._running[1] is worker:
             self._running = None
@@ -115,7 +115,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
     """Makes snapshots. Stops the worker if the caller leaves, the lease ends or the daemon stops.
 
     Args:
-        held: returns the lease on this node and its owner, or None. For the others see `CheckpointWorker`.
+        own_lease: returns the lease on this node and its owner, or None. For the others see `CheckpointWorker`.
     """
 
     def __init__(
@@ -124,17 +124,17 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         node_id: int,
         cluster_id: str,
         data: DataDirectory,
-        held: Callable[[], LeaseId | None],
-        rate: WorkerRate,
+        own_lease: Callable[[], LeaseId | None],
+        rate: WorkerRateControl,
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
         super().__init__(node_id=node_id, cluster_id=cluster_id, data=data, rate=rate, on_damage=on_damage)
-        self._held = held
+        self._own_lease = own_lease
         # The lease of the running worker.
-        self._used: LeaseId | None = None
+        self._worker_lease: LeaseId | None = None
         self._checking = False
 
-    async def check_repository(self, repository: str, expected: Protection = ANY_PROTECTION) -> None:
+    async def check_repository(self, repository: str, expected_protection: Protection = ANY_PROTECTION) -> None:
         """Check that this node can write to a repository.
 
         Raises:
@@ -147,25 +147,25 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         loop = asyncio.get_running_loop()
         result: asyncio.Future[QuiesceError | None] = loop.create_future()
 
-        def end(error: QuiesceError | None) -> None:
+        def set_result(error: QuiesceError | None) -> None:
             self._checking = False
             if not result.done():
                 result.set_result(error)
 
-        def check() -> None:
-            error = _trial_write(repository, expected)
+        def probe_repository() -> None:
+            error = _try_repository_write(repository, expected_protection)
             with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
-                loop.call_soon_threadsafe(end, error)
+                loop.call_soon_threadsafe(set_result, error)
 
         self._checking = True
-        threading.Thread(target=check, name="repository", daemon=True).start()
+        threading.Thread(target=probe_repository, name="repository", daemon=True).start()
         if (error := await result) is not None:
             refused = isinstance(error, RepositoryChanged | RepositoryNotEncrypted)
             raise (NodeRefusesRepository if refused else NodeCannotWrite)(
                 node_id=self._node_id, repository=repository, detail=error.message().removesuffix(".")
             ) from error
 
-    async def take(self, request: node_pb2.TakeSnapshotRequest) -> AsyncGenerator[node_pb2.SnapshotProgress]:
+    async def create_snapshot(self, request: node_pb2.TakeSnapshotRequest) -> AsyncGenerator[node_pb2.SnapshotProgress]:
         """Yield the progress of a snapshot. A later request for the same lease replaces this one.
 
         Raises:
@@ -176,58 +176,61 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         """
         if not request.snapshot_id or not request.repository:
             raise InvalidRequest(detail="the snapshot id or the repository is missing")
-        self._check(request)
+        self._check_lease_owner(request)
         arguments = [
-            *self._checkpoint_arguments(request.epoch),
+            *self._build_checkpoint_arguments(request.epoch),
             f"--snapshot-id={request.snapshot_id}",
-            *protection_arguments(request.protection),
-            *repository_arguments(request.repository, request.databases, request.rate_limit),
+            *build_protection_arguments(request.protection),
+            *build_repository_arguments(request.repository, request.databases, request.rate_limit),
         ]
-        async with self._starting:
-            await self._end(self._failed("another request for a snapshot replaced this one"))
-            held = self._check(request)
+        async with self._start_lock:
+            await self._kill_worker(self._build_worker_error("another request for a snapshot replaced this one"))
+            lease_id = self._check_lease_owner(request)
             worker = await WorkerProcess.start(self._node_id, arguments, SNAPSHOT)
-            self._running, self._used = (request.epoch, worker), held
-        trace = traced("quiesce-node", request.snapshot_id, f"node {self._node_id}: snapshot")
+            self._running, self._worker_lease = (request.epoch, worker), lease_id
+        trace = trace_steps("quiesce-node", request.snapshot_id, f"node {self._node_id}: snapshot")
         try:
             with trace as steps:
-                steps.enter("starting")
-                async with self._rate.passed_to(request.epoch, worker), aclosing(worker.progress()) as reports:
+                steps.begin_step("starting")
+                async with (
+                    self._rate.register_worker(request.epoch, worker),
+                    aclosing(worker.iter_reports()) as reports,
+                ):
                     async for progress in reports:
                         phase = node_pb2.SnapshotProgress.Phase.Name(progress.phase).lower()
-                        reach(f"node.snapshot.{phase}")
-                        steps.enter(phase.removeprefix("phase_"))
+                        hit_failpoint(f"node.snapshot.{phase}")
+                        steps.begin_step(phase.removeprefix("phase_"))
                         yield progress
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.
-            if self._held() != held:
+            if self._own_lease() != lease_id:
                 raise LeaseLost(epoch=request.epoch) from error
             if isinstance(error, DamagedStore):
                 self._on_damage(error)
             raise
         finally:
-            self._caller_left(request.epoch, worker)
+            self._release_worker(request.epoch, worker)
 
-    def _check(self, request: node_pb2.TakeSnapshotRequest | node_pb2.DeleteCheckpointRequest) -> LeaseId:
-        held = LeaseId(request.epoch, request.fence or request.epoch)
-        if self._held() != held:
+    def _check_lease_owner(self, request: node_pb2.TakeSnapshotRequest | node_pb2.DeleteCheckpointRequest) -> LeaseId:
+        lease_id = LeaseId(request.epoch, request.fence or request.epoch)
+        if self._own_lease() != lease_id:
             raise LeaseLost(epoch=request.epoch)
-        return held
+        return lease_id
 
-    async def lease_changed(self, held: LeaseId | None) -> None:
+    async def handle_lease_change(self, lease_id: LeaseId | None) -> None:
         """Stop a worker whose lease has ended or was taken over."""
-        if self._running is not None and self._used != held:
-            await self._end(LeaseLost(epoch=self._running[0]))
+        if self._running is not None and self._worker_lease != lease_id:
+            await self._kill_worker(LeaseLost(epoch=self._running[0]))
 
-    async def delete(self, request: node_pb2.DeleteCheckpointRequest) -> None:
+    async def delete_checkpoint(self, request: node_pb2.DeleteCheckpointRequest) -> None:
         """Remove a checkpoint, and stop the worker that reads it.
 
         Raises:
             LeaseLost: another owner has taken over the lease.
         """
-        held = self._held()
-        if held is not None and held.epoch == request.epoch:
-            self._check(request)
+        lease_id = self._own_lease()
+        if lease_id is not None and lease_id.epoch == request.epoch:
+            self._check_lease_owner(request)
         await self.remove_checkpoint(request.epoch)
 
 
@@ -236,7 +239,7 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
 
     Args:
         lease: returns the epoch of the lease in the applied state, and whether it is on this node.
-        full: returns whether the disk is full. For the others see `CheckpointWorker`.
+        is_disk_full: returns whether the disk is full. For the others see `CheckpointWorker`.
     """
 
     def __init__(
@@ -246,20 +249,25 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         cluster_id: str,
         data: DataDirectory,
         lease: Callable[[], tuple[int | None, bool]],
-        full: Callable[[], bool],
-        rate: WorkerRate,
+        is_disk_full: Callable[[], bool],
+        rate: WorkerRateControl,
         on_damage: Callable[[QuiesceError], None],
     ) -> None:
         super().__init__(node_id=node_id, cluster_id=cluster_id, data=data, rate=rate, on_damage=on_damage)
         self._lease = lease
-        self._full = full
+        self._is_disk_full = is_disk_full
 
     async def run(self) -> None:
         """Remove the checkpoint for verification if the disk is full. Runs until cancelled."""
         while True:
-            await asyncio.sleep(_DISK_LOOK_S)
-            epoch, own = self._lease()
-            if epoch is not None and not own and self._full() and epoch in self._data.checkpoint_epochs():
+            await asyncio.sleep(_DISK_POLL_INTERVAL_S)
+            epoch, is_own_lease = self._lease()
+            if (
+                epoch is not None
+                and not is_own_lease
+                and self._is_disk_full()
+                and epoch in self._data.list_checkpoint_epochs()
+            ):
                 _log.warning("disk full: the checkpoint for the verification of replicas is deleted", epoch=epoch)
                 await self.remove_checkpoint(epoch)
 
@@ -277,41 +285,41 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         self._check_lease(request.epoch)
         arguments = [
             "--content-id-only",
-            *self._checkpoint_arguments(request.epoch),
-            *repository_arguments(request.repository, request.databases, request.rate_limit),
+            *self._build_checkpoint_arguments(request.epoch),
+            *build_repository_arguments(request.repository, request.databases, request.rate_limit),
         ]
-        async with self._starting:
-            await self._end(self._failed("another request for verification replaced this one"))
+        async with self._start_lock:
+            await self._kill_worker(self._build_worker_error("another request for verification replaced this one"))
             worker = await WorkerProcess.start(self._node_id, arguments, VERIFICATION)
             self._running = request.epoch, worker
-        watch = asyncio.create_task(self._watch(request.epoch, worker))
+        watch = asyncio.create_task(self._kill_when_lease_ends(request.epoch, worker))
         try:
-            async with self._rate.passed_to(request.epoch, worker), aclosing(worker.progress()) as reports:
+            async with self._rate.register_worker(request.epoch, worker), aclosing(worker.iter_reports()) as reports:
                 async for progress in reports:
                     yield progress
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.
             self._check_lease(request.epoch)
             if isinstance(error, DamagedStore):
-                if self._data.checkpoint(request.epoch) is None:
+                if self._data.find_checkpoint(request.epoch) is None:
                     raise NoCheckpoint(node_id=self._node_id, epoch=request.epoch) from error
                 self._on_damage(error)
             raise
         finally:
             watch.cancel()
-            self._caller_left(request.epoch, worker)
+            self._release_worker(request.epoch, worker)
 
     def _check_lease(self, epoch: int) -> None:
         if self._lease()[0] != epoch:
             raise LeaseLost(epoch=epoch)
 
-    async def _watch(self, epoch: int, worker: WorkerProcess[ContentIdProgress]) -> None:
+    async def _kill_when_lease_ends(self, epoch: int, worker: WorkerProcess[ContentIdProgress]) -> None:
         while self._lease()[0] == epoch:  # noqa: ASYNC110 — the lease also ends by time
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_LEASE_POLL_INTERVAL_S)
         worker.kill(LeaseLost(epoch=epoch))
 
 
-class WorkerRate:
+class WorkerRateControl:
     """Passes the rate on to running workers, and to workers that start later under the same lease.
 
     Args:
@@ -320,10 +328,10 @@ class WorkerRate:
 
     def __init__(self, lease: Callable[[], LeaseId | None]) -> None:
         self._lease = lease
-        self._said: tuple[LeaseId, int] | None = None
+        self._last_rate: tuple[LeaseId, int] | None = None
         self._workers: dict[WorkerProcess[Any], int] = {}
 
-    def change(self, request: SetWorkerRateRequest) -> int:
+    def set_rate(self, request: SetWorkerRateRequest) -> int:
         """Set the rate, and return how many workers received it. Setting the same rate twice does no harm.
 
         A worker that hangs does not receive the rate. It gets the next one.
@@ -331,34 +339,34 @@ class WorkerRate:
         Raises:
             LeaseLost: the lease has ended, or the caller is not its owner.
         """
-        held = LeaseId(request.epoch, request.fence or request.epoch)
-        if self._lease() != held:
+        lease_id = LeaseId(request.epoch, request.fence or request.epoch)
+        if self._lease() != lease_id:
             raise LeaseLost(epoch=request.epoch)
-        self._said = held, request.rate_limit
+        self._last_rate = lease_id, request.rate_limit
         return sum(
-            worker.change_rate(request.rate_limit) for worker, epoch in self._workers.items() if epoch == held.epoch
+            worker.change_rate(request.rate_limit) for worker, epoch in self._workers.items() if epoch == lease_id.epoch
         )
 
     @contextlib.asynccontextmanager
-    async def passed_to(self, epoch: int, worker: WorkerProcess[Any]) -> AsyncIterator[None]:
+    async def register_worker(self, epoch: int, worker: WorkerProcess[Any]) -> AsyncIterator[None]:
         """Pass rates on to a worker while the block runs.
 
         The worker was started with the rate in its request. If another rate was set since, it gets that one now. This
         happens, for example, if a worker is requested again after a restart of its node.
         """
         self._workers[worker] = epoch
-        if self._said is not None and self._said[0].epoch == epoch and self._said[0] == self._lease():
-            worker.change_rate(self._said[1])
+        if self._last_rate is not None and self._last_rate[0].epoch == epoch and self._last_rate[0] == self._lease():
+            worker.change_rate(self._last_rate[1])
         try:
             yield
         finally:
             del self._workers[worker]
 
 
-def _trial_write(repository: str, expected: Protection) -> QuiesceError | None:
+def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:
     """Write something to a repository and remove it. Return the error if that fails."""
     try:
-        open_repository(shared_repository(repository), expected=expected).objects.check_writable()
+        open_repository(resolve_shared_repository(repository), expected=expected_protection).objects.check_writable()
     except RepositoryMissing:
         detail = "this machine has no repository there. Mount the same file system as on the coordinator's machine"
         return RepositoryMissing(repository=repository, detail=detail)

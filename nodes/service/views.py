@@ -11,23 +11,23 @@ import secrets
 from collections.abc import AsyncIterator
 from typing import Any, NoReturn
 
-from nodes.service.requests import ClientCalls, Context, Reads
-from nodes.service.validation import check_database
+from nodes.service.requests import ClientCalls, Context, ViewProvider
+from nodes.service.validation import validate_database_name
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
 from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytesExceeded, ScanStalled, ViewClosed
 from quiesce.limits import VIEW_S
-from quiesce.rpc import response_limit
+from quiesce.rpc import get_max_response_bytes
 from quiesce.v1 import database_pb2, record_pb2
 
 ReadRequest = record_pb2.GetRequest | record_pb2.LookupRequest | record_pb2.ScanRequest | record_pb2.ScanIndexRequest
 # The part of the store that a request scans. A view can run one scan of each at a time.
-_SCANS = {
+_SCANNED_FAMILIES = {
     record_pb2.ScanRequest: RECORDS,
     record_pb2.ScanIndexRequest: INDEXES,
     record_pb2.LookupRequest: INDEXES,
 }
-_STREAMS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
+_STREAMING_REQUESTS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
 
 
 class OpenViews:
@@ -37,13 +37,13 @@ class OpenViews:
         stall_s: a view ends if no read has used it for this many seconds.
     """
 
-    def __init__(self, calls: ClientCalls, reads: Reads, *, stall_s: float) -> None:
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, *, stall_s: float) -> None:
         self._calls = calls
         self._reads = reads
         self._stall_s = stall_s
-        self._held: dict[int, HeldView] = {}
+        self._shared_views: dict[int, SharedView] = {}
 
-    async def hold(self, request: record_pb2.OpenViewRequest, context: Context) -> None:
+    async def keep_view_open(self, request: record_pb2.OpenViewRequest, context: Context) -> None:
         """Keep a view open until the call ends. It counts as a running scan.
 
         Raises:
@@ -51,48 +51,48 @@ class OpenViews:
             DeadlineExceeded: the view was open for VIEW_S seconds.
             MaxResponseBytesExceeded: the definition of the database is too large for the caller.
         """
-        check_database(request.database)
-        async with self._calls.scan(context) as timeout_s:
-            view = await self._reads.view(request.consistency, timeout_s, request.min_index)
-            held = HeldView(view, request.database)
+        validate_database_name(request.database)
+        async with self._calls.admit_scan(context) as timeout_s:
+            view = await self._reads.open_view(request.consistency, timeout_s, request.min_index)
+            shared_view = SharedView(view, request.database)
             # Random, so that an id from before a restart never names a new view.
-            number = 1 + secrets.randbelow((1 << 63) - 1)
+            view_id = 1 + secrets.randbelow((1 << 63) - 1)
             try:
-                database = online(view, request.database)
-                opened = record_pb2.OpenViewResponse(index=view.index, view=number, database=database)
-                if opened.ByteSize() > (limit := response_limit(request)):
+                database = get_online_database(view, request.database)
+                response = record_pb2.OpenViewResponse(index=view.index, view=view_id, database=database)
+                if response.ByteSize() > (limit := get_max_response_bytes(request)):
                     raise MaxResponseBytesExceeded(limit=limit)
-                self._held[number] = held
-                await send(context, opened, self._stall_s)
-                await held.until_unused(self._stall_s)
+                self._shared_views[view_id] = shared_view
+                await send_stream_message(context, response, self._stall_s)
+                await shared_view.wait_until_expired(self._stall_s)
             finally:
-                self._held.pop(number, None)
-                held.end()
+                self._shared_views.pop(view_id, None)
+                shared_view.close()
 
     @contextlib.asynccontextmanager
-    async def view(self, request: ReadRequest, context: Context) -> AsyncIterator[StoreView]:
+    async def acquire_view(self, request: ReadRequest, context: Context) -> AsyncIterator[StoreView]:
         """Admit a read, and provide its view: the one that it names, or a new one. The caller must close the view.
 
         Raises:
             ViewClosed: the request names a view that is not open on this node, or belongs to another database.
         """
         if not request.view:
-            admit = self._calls.scan if isinstance(request, _STREAMS) else self._calls.read
+            admit = self._calls.admit_scan if isinstance(request, _STREAMING_REQUESTS) else self._calls.admit_read
             async with admit(context) as timeout_s:
-                yield await self._reads.view(request.consistency, timeout_s, request.min_index)
+                yield await self._reads.open_view(request.consistency, timeout_s, request.min_index)
             return
-        async with self._calls.read_in_view(context):
-            held = self._held.get(request.view)
-            if held is None or held.database != request.database:
+        async with self._calls.admit_read_in_view(context):
+            shared_view = self._shared_views.get(request.view)
+            if shared_view is None or shared_view.database != request.database:
                 raise ViewClosed(view=request.view, database=request.database)
             try:
                 async with asyncio.timeout(None) as scope:
-                    yield await held.share(_SCANS.get(type(request)), scope)
+                    yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
             except TimeoutError:
                 raise ViewClosed(view=request.view, database=request.database) from None
 
 
-async def send(context: Context, message: Any, stall_s: float) -> None:
+async def send_stream_message(context: Context, message: Any, stall_s: float) -> None:
     """Send one message of a stream.
 
     Raises:
@@ -105,84 +105,84 @@ async def send(context: Context, message: Any, stall_s: float) -> None:
         raise ScanStalled(seconds=f"{stall_s:g}") from None
 
 
-class HeldView:
+class SharedView:
     """A view that several reads use. It is closed when it has ended and the last read has returned it."""
 
     def __init__(self, view: StoreView, database: str) -> None:
         self.database = database
         self._view = view
-        self._turns = {RECORDS: asyncio.Lock(), INDEXES: asyncio.Lock()}
+        self._scan_locks = {RECORDS: asyncio.Lock(), INDEXES: asyncio.Lock()}
         # The running reads, by the timeout that can end them.
         self._reads: set[asyncio.Timeout] = set()
         self._ended = False
         self._loop = asyncio.get_running_loop()
-        self._used_s = self._loop.time()
+        self._last_used_s = self._loop.time()
 
-    async def share(self, scans: str | None, scope: asyncio.Timeout) -> StoreView:
+    async def share(self, scanned_family: str | None, scope: asyncio.Timeout) -> StoreView:
         """Return a view of the same state for one read, which must close it. If it scans, wait for its turn."""
         self._reads.add(scope)
-        turn = self._turns.get(scans or "")
+        scan_lock = self._scan_locks.get(scanned_family or "")
         try:
-            if turn is not None:
-                await turn.acquire()
+            if scan_lock is not None:
+                await scan_lock.acquire()
         except BaseException:
-            self._returned(scope, None)
+            self._release_read(scope, None)
             raise
 
-        def closed() -> None:
+        def release_on_loop() -> None:
             # A thread may close the view.
-            self._loop.call_soon_threadsafe(self._returned, scope, turn)
+            self._loop.call_soon_threadsafe(self._release_read, scope, scan_lock)
 
-        return self._view.share(closed)
+        return self._view.share(release_on_loop)
 
-    async def until_unused(self, stall_s: float) -> NoReturn:
+    async def wait_until_expired(self, stall_s: float) -> NoReturn:
         """Wait until the view must end.
 
         Raises:
             ScanStalled: no read has used it for `stall_s` seconds.
             DeadlineExceeded: it was open for VIEW_S seconds.
         """
-        ends_s = self._used_s + VIEW_S
-        while (now_s := self._loop.time()) < ends_s:
-            left_s = stall_s if self._reads else self._used_s + stall_s - now_s
-            if left_s <= 0:
+        deadline_s = self._last_used_s + VIEW_S
+        while (now_s := self._loop.time()) < deadline_s:
+            remaining_s = stall_s if self._reads else self._last_used_s + stall_s - now_s
+            if remaining_s <= 0:
                 raise ScanStalled(seconds=f"{stall_s:g}")
-            await asyncio.sleep(min(left_s, ends_s - now_s))
+            await asyncio.sleep(min(remaining_s, deadline_s - now_s))
         raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End the running reads. The last one closes the view."""
         self._ended = True
         for scope in self._reads:
             with contextlib.suppress(RuntimeError):
                 # The read has finished, but its thread has not.
                 scope.reschedule(self._loop.time())
-        self._close_unused()
+        self._close_if_unused()
 
-    def _returned(self, scope: asyncio.Timeout, turn: asyncio.Lock | None) -> None:
+    def _release_read(self, scope: asyncio.Timeout, scan_lock: asyncio.Lock | None) -> None:
         self._reads.discard(scope)
-        self._used_s = self._loop.time()
-        if turn is not None:
-            turn.release()
-        self._close_unused()
+        self._last_used_s = self._loop.time()
+        if scan_lock is not None:
+            scan_lock.release()
+        self._close_if_unused()
 
-    def _close_unused(self) -> None:
+    def _close_if_unused(self) -> None:
         if self._ended and not self._reads:
             self._view.close()
 
 
-def online(view: StoreView, name: str) -> database_pb2.Database:
+def get_online_database(view: StoreView, name: str) -> database_pb2.Database:
     """Return a database that may be read, without the record clusters that a merge is filling.
 
     Raises:
         UnknownDatabase: no database has this name.
         DatabaseImporting: its import is not complete.
     """
-    database = view.database(name)
+    database = view.get_database(name)
     if database.state == database_pb2.DATABASE_STATE_IMPORTING:
         raise DatabaseImporting(database=name)
-    seen = [cluster for cluster in database.clusters if not cluster.importing]
-    if len(seen) < len(database.clusters):
+    visible_clusters = [cluster for cluster in database.clusters if not cluster.importing]
+    if len(visible_clusters) < len(database.clusters):
         del database.clusters[:]
-        database.clusters.extend(seen)
+        database.clusters.extend(visible_clusters)
     return database

@@ -5,42 +5,44 @@ from __future__ import annotations
 from nodes.state.working import WorkingState
 from nodes.store import keys
 from nodes.store.engine import META
-from quiesce.audit import entry_hash
+from quiesce.audit import hash_entry
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditChainState, AuditEntry
 from quiesce.v1.peer_pb2 import AuditState
 
 # A daemon repeats a request until it gets an answer. The ids of the last requests show which were applied already.
-_KEPT_REQUESTS = 100
+_MAX_REQUEST_IDS = 100
 # After a long pause many entries may be too old. Other commands must not wait until all of them are deleted.
-_DELETED_AT_ONCE = 1_000
+_MAX_DELETES_PER_COMMAND = 1_000
 
 
-def append(working: WorkingState, request: AppendAuditEntriesRequest) -> None:
+def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) -> None:
     """Add entries, and delete old ones. A request that was applied already changes nothing."""
     if request.id in working.state.audit.requests:
         return
     state = AuditState()
     state.CopyFrom(working.state.audit)
     state.requests.append(request.id)
-    del state.requests[:-_KEPT_REQUESTS]
+    del state.requests[:-_MAX_REQUEST_IDS]
     for entry in request.entries:
         chain = state.chains[entry.chain]
         chain.last_number += 1
         entry.number, entry.previous_hash = chain.last_number, chain.last_hash
         entry.recorded_ms = working.state.log_time_ms
-        chain.last_hash = entry_hash(entry)
+        chain.last_hash = hash_entry(entry)
         key = keys.audit_key(entry.chain, entry.number)
         working.pending.put(META, key, entry.SerializeToString(deterministic=True))
-    for number in sorted(state.chains):
-        _delete_old(working, number, state.chains[number], request)
+    for chain_id in sorted(state.chains):
+        _delete_old_entries(working, chain_id, state.chains[chain_id], request)
     working.set_audit(state)
 
 
-def _delete_old(working: WorkingState, number: int, chain: AuditChainState, request: AppendAuditEntriesRequest) -> None:
-    for _ in range(_DELETED_AT_ONCE):
+def _delete_old_entries(
+    working: WorkingState, chain_id: int, chain: AuditChainState, request: AppendAuditEntriesRequest
+) -> None:
+    for _ in range(_MAX_DELETES_PER_COMMAND):
         if chain.deleted_through == chain.last_number:
             return
-        key = keys.audit_key(number, chain.deleted_through + 1)
+        key = keys.audit_key(chain_id, chain.deleted_through + 1)
         if chain.last_number - chain.deleted_through <= request.maximum:
             oldest = AuditEntry.FromString(working.pending.get(META, key) or b"")
             if oldest.recorded_ms >= request.delete_before_ms:

@@ -1,4 +1,4 @@
-"""Computes the first rolling checksums of a store, in steps. From then on each write updates them: see `Draft.commit`.
+"""Computes the first rolling checksums of a store, in steps. From then on each write updates them: see `WriteSet.commit`.
 
 The steps go from the last record to the first. So they end, however many records are added meanwhile. See
 docs/decisions/0084-rolling-checksums.md.
@@ -12,7 +12,7 @@ from nodes.store.engine import META, RECORDS, Engine
 from quiesce.v1.peer_pb2 import ComputeChecksums
 
 
-def compute_step(working: WorkingState, request: ComputeChecksums) -> None:
+def compute_checksums_step(working: WorkingState, request: ComputeChecksums) -> None:
     """Add the next records to the checksums. All earlier changes must be in the store.
 
     Raises:
@@ -20,19 +20,21 @@ def compute_step(working: WorkingState, request: ComputeChecksums) -> None:
     """
     if working.state.has_checksums:
         return
-    end = working.state.checksummed_from or keys.after(b"")
-    records, start = _read_backwards(working.store.engine, end, request)
-    for key, checksum in working.pending.changed_checksums(records, {}, b"").items():
+    end = working.state.checksummed_from or keys.get_prefix_end(b"")
+    records, start = _read_records_backwards(working.store.engine, end, request)
+    for key, checksum in working.pending.compute_updated_checksums(records, {}, b"").items():
         working.pending.put(META, key, checksum)
     working.set_checksummed_from(start)
 
 
-def _read_backwards(engine: Engine, end: bytes, limits: ComputeChecksums) -> tuple[dict[bytes, bytes | None], bytes]:
-    """Return the last records before the key `end`, and the lowest of their keys. The key is empty if none are left."""
+def _read_records_backwards(
+    engine: Engine, end_key: bytes, limits: ComputeChecksums
+) -> tuple[dict[bytes, bytes | None], bytes]:
+    """Return the last records before the key `end_key`, and the lowest of their keys. The key is empty if none are left."""
     records: dict[bytes, bytes | None] = {}
     records_left, bytes_left = limits.records, limits.bytes
-    rows = engine.rows_back(RECORDS, end)
-    with engine.errors("reading"):
+    rows = engine.open_iterator_at_end(RECORDS, end_key)
+    with engine.translate_errors("reading"):
         while rows.valid():
             key, value = rows.key(), rows.value()
             records[key] = value

@@ -18,9 +18,9 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
 from nodes.state import audit, checksums, databases, divergence, leases, membership, rebuilds
-from nodes.state.sessions import canonical
-from nodes.state.working import Draft, WorkingState
-from nodes.state.writes import write
+from nodes.state.sessions import encode_canonical
+from nodes.state.working import WorkingState, WriteSet
+from nodes.state.writes import apply_write_request
 from quiesce.errors import (
     InvalidRequest,
     LeaseInUse,
@@ -45,13 +45,13 @@ from quiesce.v1.peer_pb2 import (
 )
 from quiesce.v1.record_pb2 import WriteRequest
 
-_LATEST_MS = (1 << 63) - 1
+_MAX_LOG_TIME_MS = (1 << 63) - 1
 # Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
-_LONGEST_FIELD = 2_000
+_MAX_ERROR_FIELD_LENGTH = 2_000
 # Exceptions that a bug in this program raises for some input, on every replica alike (docs/decisions/0011).
 # MemoryError, OSError and the errors of RocksDB are missing on purpose. They affect a single node. If it continued, its
 # state would differ from the other replicas.
-_FAULTS = (
+_DETERMINISTIC_EXCEPTIONS = (
     ArithmeticError,
     AssertionError,
     AttributeError,
@@ -66,14 +66,14 @@ _FAULTS = (
 )
 # Commands that read and change the store directly. All earlier changes must be in the store before them, and none of
 # their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
-_ON_THE_STORE = frozenset(
+_DIRECT_STORE_COMMANDS = frozenset(
     {"alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "rebuild_index"}
 )
 _log = structlog.get_logger(__name__)
 # From this level on, new indexes are built in steps: see docs/decisions/0059.
-BUILDS_LEVEL = 1
+INDEX_BUILDS_LEVEL = 1
 # The search for the name of a field stops after this many messages. A hostile request may have millions of them.
-_MAX_SEARCHED = 10_000
+_MAX_SEARCHED_MESSAGES = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class CommandPosition:
     after_drain: bool = False
 
 
-def apply_command(working: WorkingState, command: Command, place: CommandPosition) -> Outcome:
+def apply_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
     """Apply a command.
 
     A command that fails changes nothing. If it triggers a bug in this program, only this command fails.
@@ -97,102 +97,104 @@ def apply_command(working: WorkingState, command: Command, place: CommandPositio
         DamagedStore, DiskFailed: this node cannot continue. The same is true for any other exception.
     """
     kind = command.WhichOneof("command")
-    if kind in _ON_THE_STORE:
-        working.flush(commands_done=place.number)
-    _move_clock(working, command.time_ms)
+    if kind in _DIRECT_STORE_COMMANDS:
+        working.flush(commands_done=position.number)
+    _advance_log_time(working, command.time_ms)
     try:
         if kind == "write":
-            return _write(working, command.write, place)
+            return _apply_write_command(working, command.write, position)
         if kind == "open_session":
             # Commands of one entry share its index, so the number is part of the id.
-            session_id = (place.index << 16) + place.number
+            session_id = (position.index << 16) + position.number
             return Outcome(
                 open_session=working.sessions.open(session_id, command.open_session.client, working.state.log_time_ms)
             )
-        return _whole(working, command, kind, place)
+        return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
-        return failure(error)
+        return to_failure_outcome(error)
 
 
-def failure(error: QuiesceError) -> Outcome:
+def to_failure_outcome(error: QuiesceError) -> Outcome:
     """Return the message that represents an error in an outcome."""
-    fields = {name: text[:_LONGEST_FIELD] for name, text in error.fields.items()}
+    fields = {name: text[:_MAX_ERROR_FIELD_LENGTH] for name, text in error.fields.items()}
     return Outcome(failure=Failure(reason=error.reason(), fields=fields))
 
 
-def _fault(place: CommandPosition, error: Exception) -> QuiesceError:
+def _log_unexpected_fault(position: CommandPosition, error: Exception) -> QuiesceError:
     """Return the error of a command that has triggered a bug in this program."""
-    _log.error("command failed unexpectedly", index=place.index, number=place.number, exc_info=error)
+    _log.error("command failed unexpectedly", index=position.index, number=position.number, exc_info=error)
     # Only the type: the text may contain a memory address, or differ between versions of a library.
     return UnexpectedFault(detail=type(error).__name__)
 
 
-def _whole(working: WorkingState, command: Command, kind: str | None, place: CommandPosition) -> Outcome:
-    working.begin()
+def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
+    working.begin_command()
     try:
-        outcome = _other(working, command, kind, place)
-        working.end()
+        outcome = _dispatch_command(working, command, kind, position)
+        working.commit_command()
     except Exception as error:
-        if working.sound:
+        if working.can_roll_back:
             working.roll_back()
-            if isinstance(error, _FAULTS):
-                raise _fault(place, error) from error
+            if isinstance(error, _DETERMINISTIC_EXCEPTIONS):
+                raise _log_unexpected_fault(position, error) from error
         raise
     return outcome
 
 
-def _write(working: WorkingState, request: WriteRequest, place: CommandPosition) -> Outcome:
+def _apply_write_command(working: WorkingState, request: WriteRequest, position: CommandPosition) -> Outcome:
     if request.session_id:
-        earlier = working.sessions.earlier(request)
-        if earlier is not None:
-            return earlier
-    encoded, outcome = canonical(request), Outcome()
+        earlier_outcome = working.sessions.find_earlier_outcome(request)
+        if earlier_outcome is not None:
+            return earlier_outcome
+    encoded, outcome = encode_canonical(request), Outcome()
     try:
-        schema, level = working.database(request.database), working.state.level.level
-        draft = Draft(working.pending, working.state.checksummed_from)
-        write(draft, schema, request, encoded, place.index, outcome.write, level=level)
+        schema, level = working.get_schema(request.database), working.state.level.level
+        write_set = WriteSet(working.pending, working.state.checksummed_from)
+        apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, level=level)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
-        outcome = failure(error)
-    except _FAULTS as error:
+        outcome = to_failure_outcome(error)
+    except _DETERMINISTIC_EXCEPTIONS as error:
         # The draft is discarded, so nothing has changed.
-        outcome = failure(_fault(place, error))
+        outcome = to_failure_outcome(_log_unexpected_fault(position, error))
     if request.session_id:
-        working.sessions.keep(request, encoded, outcome, working.state.log_time_ms)
+        working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
     return outcome
 
 
-def _other(working: WorkingState, command: Command, kind: str | None, place: CommandPosition) -> Outcome:  # noqa: C901 — one flat table reads best
-    index = place.index
+def _dispatch_command(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:  # noqa: C901 — one flat table reads best
+    index = position.index
     if kind == "advance_clock":
         return Outcome(done=Done())
     if kind == "create_database":
-        return Outcome(database=databases.create(working, command.create_database, index))
+        return Outcome(database=databases.create_database(working, command.create_database, index))
     if kind == "drop_database":
-        databases.drop(working, command.drop_database, place.number)
+        databases.drop_database(working, command.drop_database, position.number)
         return Outcome(done=Done())
     if kind == "alter_schema":
-        in_steps = command.level >= BUILDS_LEVEL
-        return Outcome(database=databases.alter(working, command.alter_schema, index, place.number, in_steps=in_steps))
+        in_steps = command.level >= INDEX_BUILDS_LEVEL
+        return Outcome(
+            database=databases.alter_schema(working, command.alter_schema, index, position.number, in_steps=in_steps)
+        )
     if kind == "build_index":
-        _build_index(working, command.build_index, place)
+        _apply_index_build_step(working, command.build_index, position)
         return Outcome(done=Done())
     if kind == "compute_checksums":
-        checksums.compute_step(working, command.compute_checksums)
+        checksums.compute_checksums_step(working, command.compute_checksums)
         return Outcome(done=Done())
     if kind == "record_verification":
         working.set_diverged(divergence.apply_verification(working.state, command.record_verification, index))
         return Outcome(done=Done())
     if kind == "rebuild_index":
-        rebuilds.rebuild_step(working, command.rebuild_index)
+        rebuilds.rebuild_index_step(working, command.rebuild_index)
         return Outcome(done=Done())
     if kind == "publish_database":
-        return Outcome(database=databases.publish(working, command.publish_database, index, place.number))
+        return Outcome(database=databases.publish_database(working, command.publish_database, index, position.number))
     if kind in ("drain", "renew_drain", "undrain", "checkpoint"):
-        return _change_lease(working, command, kind, place)
+        return _apply_lease_command(working, command, kind, position)
     if kind == "change_account":
         _change_account(working, command.change_account, index)
         return Outcome(done=Done())
@@ -200,30 +202,32 @@ def _other(working: WorkingState, command: Command, kind: str | None, place: Com
         _change_level(working, command)
         return Outcome(done=Done())
     if kind == "append_audit_entries":
-        audit.append(working, command.append_audit_entries)
+        audit.append_entries(working, command.append_audit_entries)
         return Outcome(done=Done())
     if kind in ("change_membership", "adopt_membership", "change_addresses"):
-        return Outcome(membership=_members(working, command, kind))
+        return Outcome(membership=_apply_membership_command(working, command, kind))
     raise AssertionError(kind)
 
 
 def _change_level(working: WorkingState, command: Command) -> None:
-    present = working.state.level
+    current_level = working.state.level
     if command.HasField("raise_level"):
-        working.set_level(levels.raised(present, command.raise_level))
-        if present.level < levels.UNICODE_LEVEL <= working.state.level.level:
-            rebuilds.begin_rebuilds(working)
+        working.set_level(levels.apply_level_raise(current_level, command.raise_level))
+        if current_level.level < levels.UNICODE_LEVEL <= working.state.level.level:
+            rebuilds.begin_index_rebuilds(working)
     else:
-        working.set_level(ClusterLevel(level=present.level, version=present.version, held=command.hold_level.held))
+        working.set_level(
+            ClusterLevel(level=current_level.level, version=current_level.version, held=command.hold_level.held)
+        )
 
 
-def _change_account(working: WorkingState, request: ChangeAccount, index: int) -> None:
+def _change_account(working: WorkingState, request: ChangeAccount, log_index: int) -> None:
     """Replace or delete the account of a user, if it is still the one that the proposer has read."""
     name = request.account.user.name
-    held = working.state.accounts.get(name)
-    if request.expected_version != (0 if held is None else held.version):
+    current_account = working.state.accounts.get(name)
+    if request.expected_version != (0 if current_account is None else current_account.version):
         raise UserChanged(user=name)
-    if held is None and len(working.state.accounts) >= USERS:
+    if current_account is None and len(working.state.accounts) >= USERS:
         raise InvalidRequest(detail=f"the cluster has {USERS} users already. Delete some that are not needed")
     if request.delete:
         working.set_account(name, None)
@@ -231,41 +235,43 @@ def _change_account(working: WorkingState, request: ChangeAccount, index: int) -
     account = Account()
     account.CopyFrom(request.account)
     # Two changes in one entry must not get the same version.
-    account.version = max(index, request.expected_version + 1)
+    account.version = max(log_index, request.expected_version + 1)
     working.set_account(name, account)
 
 
-def _build_index(working: WorkingState, request: BuildIndex, place: CommandPosition) -> None:
+def _apply_index_build_step(working: WorkingState, request: BuildIndex, position: CommandPosition) -> None:
     """Make a step of a build. Every error of a command ends the build: the next step would have the same error."""
     try:
-        databases.build_index(working, request, place.index)
-    except (QuiesceError, *_FAULTS) as error:
-        if not working.sound or (isinstance(error, QuiesceError) and error.scope is Scope.NODE):
+        databases.build_index_step(working, request, position.index)
+    except (QuiesceError, *_DETERMINISTIC_EXCEPTIONS) as error:
+        if not working.can_roll_back or (isinstance(error, QuiesceError) and error.scope is Scope.NODE):
             raise
         # No variable may keep the error: with it, its traceback would keep the store open.
-        outcome = failure(error if isinstance(error, QuiesceError) else _fault(place, error))
-        databases.fail_build(working, request, outcome.failure, place.index, place.number)
+        outcome = to_failure_outcome(
+            error if isinstance(error, QuiesceError) else _log_unexpected_fault(position, error)
+        )
+        databases.fail_index_build(working, request, outcome.failure, position.index, position.number)
 
 
-def _change_lease(working: WorkingState, command: Command, kind: str, place: CommandPosition) -> Outcome:
-    state, index = working.state, place.index
-    now = state.log_time_ms
+def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:
+    state, index = working.state, position.index
+    now_ms = state.log_time_ms
     if kind == "drain":
-        if place.after_drain:
+        if position.after_drain:
             # The epoch of a lease is the index of its entry. A second lease in the same entry would have the epoch of
             # the first one, which may be released already.
             drain = command.drain
             raise LeaseInUse(
                 node_id=drain.node_id, owner="another request", reason="received earlier", expires="its lease ends"
             )
-        _check_voter(state.membership, command.drain.node_id)
-        lease = leases.granted(state.lease, command.drain, epoch=index, now_ms=now)
+        _check_is_voter(state.membership, command.drain.node_id)
+        lease = leases.grant_lease(state.lease, command.drain, epoch=index, now_ms=now_ms)
         working.set_lease(lease)
         return Outcome(lease=lease)
     if kind == "renew_drain":
         if command.renew_drain.move_to:
-            _check_voter(state.membership, command.renew_drain.move_to)
-        lease = leases.renewed(state.lease, command.renew_drain, index=index, now_ms=now)
+            _check_is_voter(state.membership, command.renew_drain.move_to)
+        lease = leases.renew_lease(state.lease, command.renew_drain, log_index=index, now_ms=now_ms)
         working.set_lease(lease)
         return Outcome(lease=lease)
     if kind == "undrain":
@@ -273,45 +279,45 @@ def _change_lease(working: WorkingState, command: Command, kind: str, place: Com
             leases.check_fence(state.lease, command.undrain.fence)
             working.set_lease(None)
         return Outcome(done=Done())
-    lease = leases.of_epoch(state.lease, command.checkpoint.epoch)
+    lease = leases.require_lease_epoch(state.lease, command.checkpoint.epoch)
     leases.check_fence(lease, command.checkpoint.fence)
-    return Outcome(log_position=CheckpointPosition(term=place.term, index=index, time_ms=now, epoch=lease.epoch))
+    return Outcome(log_position=CheckpointPosition(term=position.term, index=index, time_ms=now_ms, epoch=lease.epoch))
 
 
-def _check_voter(held: Membership | None, node_id: int) -> None:
+def _check_is_voter(current_membership: Membership | None, node_id: int) -> None:
     # The node may have been removed after the leader checked.
-    if held is not None and node_id not in membership.voters(held):
-        raise membership.unknown_node(held, node_id)
+    if current_membership is not None and node_id not in membership.list_voter_ids(current_membership):
+        raise membership.build_unknown_node_error(current_membership, node_id)
 
 
-def _members(working: WorkingState, command: Command, kind: str) -> Membership:
-    held, lease = working.state.membership, working.state.lease
+def _apply_membership_command(working: WorkingState, command: Command, kind: str) -> Membership:
+    old_membership, lease = working.state.membership, working.state.lease
     if kind == "adopt_membership":
-        after = membership.adopted(held, command.adopt_membership)
+        new_membership = membership.adopt_initial_members(old_membership, command.adopt_membership)
     elif kind == "change_addresses":
-        after = membership.readdressed(held, command.change_addresses)
+        new_membership = membership.change_addresses(old_membership, command.change_addresses)
     else:
-        after = membership.changed(held, command.change_membership)
-    if lease is not None and lease.node_id in after.removed:
+        new_membership = membership.apply_change(old_membership, command.change_membership)
+    if lease is not None and lease.node_id in new_membership.removed:
         # The node of the lease is gone, so the next lease need not wait until this one expires.
         working.set_lease(None)
-    if after is not held:
-        working.set_membership(after)
-    return after
+    if new_membership is not old_membership:
+        working.set_membership(new_membership)
+    return new_membership
 
 
-def _move_clock(working: WorkingState, time_ms: int) -> None:
+def _advance_log_time(working: WorkingState, time_ms: int) -> None:
     state = working.state
-    now = min(time_ms, _LATEST_MS)
-    if now <= state.log_time_ms:
+    now_ms = min(time_ms, _MAX_LOG_TIME_MS)
+    if now_ms <= state.log_time_ms:
         return
-    working.set_clock(now)
-    if state.lease is not None and leases.expired(state.lease, now):
+    working.set_log_time(now_ms)
+    if state.lease is not None and leases.is_expired(state.lease, now_ms):
         working.set_lease(None)
-    working.sessions.expire(now)
+    working.sessions.expire_idle(now_ms)
 
 
-def commands_of(data: bytes, index: int, node_id: int) -> Sequence[Command]:
+def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Command]:
     """Return the commands of a log entry, all of which this version can apply.
 
     Raises:
@@ -325,18 +331,18 @@ def commands_of(data: bytes, index: int, node_id: int) -> Sequence[Command]:
         # Another library may also encode known fields in more bytes.
         received = LogEntry.FromString(data)
         if received.ByteSize() != entry.ByteSize():
-            problem = _unknown_field(received)
+            problem = _describe_unknown_field(received)
     for command in entry.commands:
         if command.level > levels.LEVEL:
             problem = f"a command has level {command.level}, and this version knows levels up to {levels.LEVEL}"
         elif command.WhichOneof("command") is None:
             problem = problem or "a command is of an unknown kind"
     if problem is not None:
-        raise UpgradeRequired(node_id=node_id, index=index, detail=problem)
+        raise UpgradeRequired(node_id=node_id, index=log_index, detail=problem)
     return entry.commands
 
 
-def check_known(request: Message) -> bytes:
+def encode_rejecting_unknown_fields(request: Message) -> bytes:
     """Check a request before it gets into the log, and return it encoded.
 
     Raises:
@@ -346,23 +352,23 @@ def check_known(request: Message) -> bytes:
     encoded = request.SerializeToString()
     request.DiscardUnknownFields()
     if request.ByteSize() != len(encoded):
-        problem = _unknown_field(type(request).FromString(encoded))
+        problem = _describe_unknown_field(type(request).FromString(encoded))
         raise InvalidRequest(detail=f"{problem}: the client is newer than this node")
     return encoded
 
 
-def _unknown_field(message: Message) -> str:
+def _describe_unknown_field(message: Message) -> str:
     """Describe the first unknown field of a message, at any depth."""
-    waiting = [(message, message.DESCRIPTOR.name)]
-    for _ in range(_MAX_SEARCHED):
-        if not waiting:
+    stack = [(message, message.DESCRIPTOR.name)]
+    for _ in range(_MAX_SEARCHED_MESSAGES):
+        if not stack:
             break
-        current, path = waiting.pop()
+        current, path = stack.pop()
         if len(unknown := UnknownFieldSet(current)):
             return f"{path} has an unknown field with number {unknown[0].field_number}"
         for field, value in current.ListFields():
             if field.message_type is None or field.message_type.GetOptions().map_entry:
                 continue
-            inner = value if isinstance(value, Sequence) else [value]
-            waiting.extend((one, f"{path}.{field.name}") for one in inner[:_MAX_SEARCHED])
+            children = value if isinstance(value, Sequence) else [value]
+            stack.extend((child, f"{path}.{field.name}") for child in children[:_MAX_SEARCHED_MESSAGES])
     return f"{message.DESCRIPTOR.name} has an unknown field"

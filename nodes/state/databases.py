@@ -18,7 +18,6 @@ from quiesce.errors import (
 )
 from quiesce.indexing import plan_index
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES
-from quiesce.schema_changes import SchemaResult, change_schema, check_size, definition_size, new_database
 from quiesce.v1.database_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -29,9 +28,16 @@ from quiesce.v1.database_pb2 import (
     PublishDatabaseRequest,
 )
 from quiesce.v1.peer_pb2 import BuildIndex, Failure
+from quiesce_core.schema.changes import (
+    SchemaResult,
+    build_new_database,
+    change_schema,
+    check_definition_size,
+    measure_definition_bytes,
+)
 
 
-def create(working: WorkingState, request: CreateDatabaseRequest, index: int) -> Database:
+def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
     """Create a database.
 
     Raises:
@@ -43,19 +49,21 @@ def create(working: WorkingState, request: CreateDatabaseRequest, index: int) ->
     if existing is not None:
         if request.request_id and request.request_id == existing.message.request_id:
             # The client got no answer and sent the request again.
-            return working.counted(existing)
+            return working.get_definition_with_counters(existing)
         raise DatabaseExists(database=name)
     if len(working.state.databases) >= DATABASES:
         raise DefinitionTooLarge(
             database=name, size=len(working.state.databases) + 1, unit="databases", limit=DATABASES
         )
-    result = new_database(name, working.new_database_id(), importing=request.importing)
+    result = build_new_database(name, working.allocate_database_id(), importing=request.importing)
     result.message.request_id = request.request_id
-    _check_size(working, result)
-    return working.counted(_store(working, result, index))
+    _check_definition_size(working, result)
+    return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def publish(working: WorkingState, request: PublishDatabaseRequest, index: int, commands_done: int) -> Database:
+def publish_database(
+    working: WorkingState, request: PublishDatabaseRequest, log_index: int, commands_done: int
+) -> Database:
     """Put an imported database into service. It can replace an empty database and take its name.
 
     Raises:
@@ -63,136 +71,143 @@ def publish(working: WorkingState, request: PublishDatabaseRequest, index: int, 
         DatabaseNotImporting: it is in service already.
         DatabaseImporting, DatabaseNotEmpty: the other database cannot be replaced.
     """
-    schema = working.database(request.name)
+    schema = working.get_schema(request.name)
     if not schema.importing:
         raise DatabaseNotImporting(database=request.name)
     message = Database()
     message.CopyFrom(schema.message)
     message.state = DatabaseState.DATABASE_STATE_ONLINE
-    message.changed_at = index
+    message.changed_at = log_index
     if not request.replaces:
-        return working.counted(working.set_database(message))
-    replaced = working.database(request.replaces)
+        return working.get_definition_with_counters(working.set_database(message))
+    replaced = working.get_schema(request.replaces)
     if replaced.importing:
         raise DatabaseImporting(database=replaced.name)
-    if any(working.pending.counter(replaced.id, cluster)[1] for cluster in replaced.clusters):
+    if any(working.pending.get_counter(replaced.id, cluster)[1] for cluster in replaced.clusters):
         raise DatabaseNotEmpty(database=replaced.name)
-    _remove(working, replaced)
+    _remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
-    answer = working.counted(working.set_database(message))
+    response = working.get_definition_with_counters(working.set_database(message))
     working.flush(commands_done=commands_done + 1)
-    return answer
+    return response
 
 
-def drop(working: WorkingState, request: DropDatabaseRequest, commands_done: int) -> None:
+def drop_database(working: WorkingState, request: DropDatabaseRequest, commands_done: int) -> None:
     """Remove a database and all its data.
 
     Raises:
         UnknownDatabase: there is no database with that name.
     """
-    schema = working.database(request.name)
-    _remove(working, schema)
+    schema = working.get_schema(request.name)
+    _remove_database(working, schema)
     working.flush(commands_done=commands_done + 1)
 
 
-def _remove(working: WorkingState, schema: DatabaseSchema) -> None:
+def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
     """Remove a database and all its data. The caller must flush afterwards.
 
     A batch removes ranges before it writes keys. So earlier changes must be in the store already.
     """
     working.remove_database(schema.name)
-    begin, end = keys.database_range(schema.id)
+    begin, end = keys.get_database_range(schema.id)
     pending = working.pending
-    pending.dropped.extend((family, begin, end) for family in (RECORDS, INDEXES, PAGES))
-    pending.dropped.append((META, *keys.counters_range(schema.id)))
-    pending.dropped.append((META, *keys.checksums_range(schema.id)))
+    pending.deleted_ranges.extend((family, begin, end) for family in (RECORDS, INDEXES, PAGES))
+    pending.deleted_ranges.append((META, *keys.get_counters_range(schema.id)))
+    pending.deleted_ranges.append((META, *keys.get_checksums_range(schema.id)))
     pending.put(META, keys.allocation_key(schema.id), None)
     for key in [key for key in pending.counters if key[0] == schema.id]:
         del pending.counters[key]
 
 
-def alter(
-    working: WorkingState, request: AlterSchemaRequest, index: int, commands_done: int, *, in_steps: bool
+def alter_schema(
+    working: WorkingState, request: AlterSchemaRequest, log_index: int, commands_done: int, *, in_steps: bool
 ) -> Database:
-    """Apply schema changes, all or none. With `in_steps`, `build_index` fills the new indexes afterwards.
+    """Apply schema changes, all or none. With `in_steps`, `build_index_step` fills the new indexes afterwards.
 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: a change is not possible.
         DefinitionTooLarge: the definition would not fit into a message.
         DuplicateKey, InvalidDocument: the existing records do not fit a new index.
     """
-    before = working.database(request.database)
-    next_cluster, next_index = working.allocation(before.id)
-    result = change_schema(before.message, request.changes, next_cluster=next_cluster, next_index=next_index)
+    old_schema = working.get_schema(request.database)
+    next_cluster, next_index = working.get_next_ids(old_schema.id)
+    result = change_schema(old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index)
     if in_steps:
-        for created in result.message.indexes:
-            if created.id in result.created_indexes and created.maintained:
-                created.maintained = False
-                created.build.SetInParent()
-    _check_size(working, result)
-    if not _needs_data(working, before, result):
-        _reserve(working, result)
-        return working.counted(_store(working, result, index))
-    _bring_data_along(working, before, result)
-    _reserve(working, result)
-    answer = working.counted(_store(working, result, index))
+        for definition in result.message.indexes:
+            if definition.id in result.created_indexes and definition.maintained:
+                definition.maintained = False
+                definition.build.SetInParent()
+    _check_definition_size(working, result)
+    if not _affects_stored_data(working, old_schema, result):
+        _reserve_positions(working, result)
+        return working.get_definition_with_counters(_store_definition(working, result, log_index))
+    _migrate_data_to_schema(working, old_schema, result)
+    _reserve_positions(working, result)
+    response = working.get_definition_with_counters(_store_definition(working, result, log_index))
     # This must be last: a write to the store cannot be rolled back.
     working.flush(commands_done=commands_done + 1)
-    return answer
+    return response
 
 
-def build_index(working: WorkingState, request: BuildIndex, index: int) -> None:
+def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
     """Add the next records to an index that is being built.
 
     Raises:
-        DuplicateKey, InvalidDocument: a record does not fit the index. The caller must call `fail_build`.
+        DuplicateKey, InvalidDocument: a record does not fit the index. The caller must call `fail_index_build`.
     """
-    found = _build(working, request)
-    if found is None:
+    build = _find_index_build(working, request)
+    if build is None:
         return
-    schema, definition = found
+    schema, definition = build
     plan = plan_index(schema.id, definition)
-    step = index_entries.build_step(
+    step = index_entries.compute_build_step(
         working.store.engine,
         schema.id,
         plan,
-        schema.class_clusters(definition.class_name),
-        records=request.records,
-        size=request.bytes,
+        schema.list_class_clusters(definition.class_name),
+        max_records=request.records,
+        max_bytes=request.bytes,
     )
-    if step.place is None:
-        _end_build(working, schema, definition.id, index, None)
+    if step.cursor is None:
+        _finish_index_build(working, schema, definition.id, log_index, None)
     pending = working.pending
-    pending.put(INDEXES, plan.prefix, step.place)
+    pending.put(INDEXES, plan.prefix, step.cursor)
     # Nothing can fail after this.
     pending.families[INDEXES].update(step.entries)
     pending.index_bytes += sum(map(len, step.entries))
 
 
-def fail_build(working: WorkingState, request: BuildIndex, failure: Failure, index: int, commands_done: int) -> None:
+def fail_index_build(
+    working: WorkingState, request: BuildIndex, failure: Failure, log_index: int, commands_done: int
+) -> None:
     """End a build with an error. The index loses its entries, and its definition gets the error."""
-    found = _build(working, request)
-    if found is not None:
-        schema, definition = found
-        _end_build(working, schema, definition.id, index, failure)
-        working.pending.dropped.append((INDEXES, *keys.index_range(schema.id, definition.id)))
+    build = _find_index_build(working, request)
+    if build is not None:
+        schema, definition = build
+        _finish_index_build(working, schema, definition.id, log_index, failure)
+        working.pending.deleted_ranges.append((INDEXES, *keys.get_index_range(schema.id, definition.id)))
         working.flush(commands_done=commands_done + 1)
 
 
-def _build(working: WorkingState, request: BuildIndex) -> tuple[DatabaseSchema, IndexDefinition] | None:
+def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[DatabaseSchema, IndexDefinition] | None:
     """Return the index that a step belongs to, or None if it is not being built any more."""
     for schema in working.state.databases.values():
         if schema.id == request.database_id:
-            return next(((schema, one) for one in schema.builds if one.id == request.index_id), None)
+            return next(
+                ((schema, definition) for definition in schema.building_indexes if definition.id == request.index_id),
+                None,
+            )
     return None
 
 
-def _end_build(working: WorkingState, schema: DatabaseSchema, number: int, index: int, failure: Failure | None) -> None:
+def _finish_index_build(
+    working: WorkingState, schema: DatabaseSchema, index_id: int, log_index: int, failure: Failure | None
+) -> None:
     message = Database()
     message.CopyFrom(schema.message)
-    message.changed_at = index
-    definition = next(one for one in message.indexes if one.id == number)
+    message.changed_at = log_index
+    definition = next(candidate for candidate in message.indexes if candidate.id == index_id)
     if failure is None:
         definition.ClearField("build")
         definition.maintained = True
@@ -202,75 +217,81 @@ def _end_build(working: WorkingState, schema: DatabaseSchema, number: int, index
     working.set_database(message)
 
 
-def _reserve(working: WorkingState, result: SchemaResult) -> None:
+def _reserve_positions(working: WorkingState, result: SchemaResult) -> None:
     for cluster, position in sorted(result.reserved.items()):
-        following, count = working.pending.counter(result.message.id, cluster)
-        working.pending.set_counter(result.message.id, cluster, (max(following, position), count))
+        next_position, count = working.pending.get_counter(result.message.id, cluster)
+        working.pending.set_counter(result.message.id, cluster, (max(next_position, position), count))
 
 
-def _check_size(working: WorkingState, result: SchemaResult) -> None:
+def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
     """Check that the definition fits into one message, and the definitions of all databases into another."""
     message = result.message
-    size = definition_size(message)
-    before = working.state.databases.get(message.name)
-    if before is not None and size <= before.size:
+    size_bytes = measure_definition_bytes(message)
+    old_schema = working.state.databases.get(message.name)
+    if old_schema is not None and size_bytes <= old_schema.size:
         # A definition that is too large may always shrink.
         return
-    check_size(message)
-    everything = size + sum(schema.size for name, schema in working.state.databases.items() if name != message.name)
-    if everything > DEFINITIONS_BYTES:
+    check_definition_size(message)
+    total_bytes = size_bytes + sum(
+        schema.size for name, schema in working.state.databases.items() if name != message.name
+    )
+    if total_bytes > DEFINITIONS_BYTES:
         unit = "bytes with those of the other databases"
-        raise DefinitionTooLarge(database=message.name, size=everything, unit=unit, limit=DEFINITIONS_BYTES)
+        raise DefinitionTooLarge(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
-def _store(working: WorkingState, result: SchemaResult, index: int) -> DatabaseSchema:
-    result.message.changed_at = index
-    working.set_allocation(result.message.id, result.next_cluster, result.next_index)
+def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> DatabaseSchema:
+    result.message.changed_at = log_index
+    working.set_next_ids(result.message.id, result.next_cluster, result.next_index)
     return working.set_database(result.message)
 
 
-def _needs_data(working: WorkingState, before: DatabaseSchema, result: SchemaResult) -> bool:
+def _affects_stored_data(working: WorkingState, old_schema: DatabaseSchema, result: SchemaResult) -> bool:
     """Return whether the change affects existing records or index entries."""
     if result.dropped_clusters or result.dropped_indexes:
         return True
-    fills, removals = index_entries.index_work(before, DatabaseSchema(result.message), before.clusters)
+    additions, removals = index_entries.plan_index_changes(
+        old_schema, DatabaseSchema(result.message), old_schema.clusters
+    )
     return any(
-        working.pending.counter(before.id, cluster)[1] for _, clusters in (*fills, *removals) for cluster in clusters
+        working.pending.get_counter(old_schema.id, cluster)[1]
+        for _, clusters in (*additions, *removals)
+        for cluster in clusters
     )
 
 
-def _bring_data_along(working: WorkingState, before: DatabaseSchema, result: SchemaResult) -> None:
-    engine, database = working.store.engine, before.id
-    after = DatabaseSchema(result.message)
-    recreated = set(result.created_clusters)
-    fills, removals = index_entries.index_work(
-        before, after, before.clusters.keys() & after.clusters.keys() - recreated
+def _migrate_data_to_schema(working: WorkingState, old_schema: DatabaseSchema, result: SchemaResult) -> None:
+    engine, database_id = working.store.engine, old_schema.id
+    new_schema = DatabaseSchema(result.message)
+    recreated_clusters = set(result.created_clusters)
+    additions, removals = index_entries.plan_index_changes(
+        old_schema, new_schema, old_schema.clusters.keys() & new_schema.clusters.keys() - recreated_clusters
     )
-    created = set(result.created_indexes)
-    for number in created:
+    created_indexes = set(result.created_indexes)
+    for index_id in created_indexes:
         # Remove the entries of an earlier attempt that a crash interrupted.
-        index_entries.clear(engine, database, number)
-    begun = engine.new_batch()
+        index_entries.clear_index(engine, database_id, index_id)
+    batch = engine.create_batch()
     try:
         # Removals come first, so that they do not delete keys that are added below.
         for index, clusters in removals:
-            index_entries.removal(engine, begun, database, index, clusters)
-        for index, clusters in fills:
-            if index.id in created:
-                index_entries.fill(engine, database, index, clusters)
+            index_entries.remove_clusters_from_index(engine, batch, database_id, index, clusters)
+        for index, clusters in additions:
+            if index.id in created_indexes:
+                index_entries.fill_new_index(engine, database_id, index, clusters)
             else:
-                index_entries.addition(engine, begun, database, index, clusters)
+                index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters)
     except Exception:
-        for number in created:
-            index_entries.clear(engine, database, number)
+        for index_id in created_indexes:
+            index_entries.clear_index(engine, database_id, index_id)
         raise
     pending = working.pending
-    pending.begun = begun
+    pending.prefilled_batch = batch
     for cluster in result.dropped_clusters:
-        begin, end = keys.cluster_range(database, cluster)
-        pending.dropped.extend(((RECORDS, begin, end), (PAGES, begin, end)))
+        begin, end = keys.get_cluster_range(database_id, cluster)
+        pending.deleted_ranges.extend(((RECORDS, begin, end), (PAGES, begin, end)))
         # Keep the next position: if the id is used again, the positions continue from there.
-        pending.set_counter(database, cluster, (pending.counter(database, cluster)[0], 0))
-        pending.put(META, keys.checksum_key(database, cluster), None)
-    for number in result.dropped_indexes:
-        pending.dropped.append((INDEXES, *keys.index_range(database, number)))
+        pending.set_counter(database_id, cluster, (pending.get_counter(database_id, cluster)[0], 0))
+        pending.put(META, keys.checksum_key(database_id, cluster), None)
+    for index_id in result.dropped_indexes:
+        pending.deleted_ranges.append((INDEXES, *keys.get_index_range(database_id, index_id)))

@@ -6,7 +6,7 @@ from datetime import UTC
 from typing import NamedTuple
 
 from quiesce.errors import InvalidRequest, LeaseInUse, LeaseLost
-from quiesce.text import exact_duration_text, time_text
+from quiesce.text import format_exact_duration, format_time
 from quiesce.v1.node_pb2 import DrainRequest, RenewDrainRequest, ReplicaLease
 
 MAX_TTL_MS = 24 * 3_600_000
@@ -14,16 +14,18 @@ MAX_TTL_MS = 24 * 3_600_000
 SOFT_DRAIN_LEVEL = 3
 
 
-def granted(held: ReplicaLease | None, request: DrainRequest, *, epoch: int, now_ms: int) -> ReplicaLease:
+def grant_lease(current_lease: ReplicaLease | None, request: DrainRequest, *, epoch: int, now_ms: int) -> ReplicaLease:
     """Return the lease for a request.
 
     Raises:
         LeaseInUse: there is a lease already.
         InvalidRequest: the request names no node, or the duration is not between 1 ms and one day.
     """
-    if held is not None:
-        expires = time_text(held.expires_ms, UTC)
-        raise LeaseInUse(node_id=held.node_id, owner=held.owner, reason=held.reason, expires=expires)
+    if current_lease is not None:
+        expires = format_time(current_lease.expires_ms, UTC)
+        raise LeaseInUse(
+            node_id=current_lease.node_id, owner=current_lease.owner, reason=current_lease.reason, expires=expires
+        )
     if not request.node_id:
         raise InvalidRequest(detail="a lease needs a node")
     return ReplicaLease(
@@ -31,7 +33,7 @@ def granted(held: ReplicaLease | None, request: DrainRequest, *, epoch: int, now
         owner=request.owner,
         reason=request.reason,
         acquired_ms=now_ms,
-        expires_ms=now_ms + _ttl(request.ttl_ms),
+        expires_ms=now_ms + _validate_ttl(request.ttl_ms),
         epoch=epoch,
         fence=epoch,
         keep_serving=request.keep_serving,
@@ -39,7 +41,9 @@ def granted(held: ReplicaLease | None, request: DrainRequest, *, epoch: int, now
     )
 
 
-def renewed(held: ReplicaLease | None, request: RenewDrainRequest, *, index: int, now_ms: int) -> ReplicaLease:
+def renew_lease(
+    current_lease: ReplicaLease | None, request: RenewDrainRequest, *, log_index: int, now_ms: int
+) -> ReplicaLease:
     """Return the lease with its new expiry. On a takeover, it gets a new owner and a new fence.
 
     Raises:
@@ -50,12 +54,12 @@ def renewed(held: ReplicaLease | None, request: RenewDrainRequest, *, index: int
     if request.take_over_as and request.move_to:
         raise InvalidRequest(detail="one request cannot both take over a lease and move it")
     lease = ReplicaLease()
-    lease.CopyFrom(of_epoch(held, request.epoch))
+    lease.CopyFrom(require_lease_epoch(current_lease, request.epoch))
     if request.take_over_as:
         # The fence is the index of the entry. A second takeover in the same entry would get the same fence.
-        if lease.fence == index:
+        if lease.fence == log_index:
             raise LeaseLost(epoch=lease.epoch)
-        lease.owner, lease.fence = request.take_over_as, index
+        lease.owner, lease.fence = request.take_over_as, log_index
     else:
         check_fence(lease, request.fence)
     if request.move_to:
@@ -63,45 +67,45 @@ def renewed(held: ReplicaLease | None, request: RenewDrainRequest, *, index: int
     elif request.keep_serving:
         # Only a move can drain a node again under the same lease.
         lease.keep_serving = True
-    lease.expires_ms = now_ms + _ttl(request.ttl_ms)
+    lease.expires_ms = now_ms + _validate_ttl(request.ttl_ms)
     return lease
 
 
-def of_epoch(held: ReplicaLease | None, epoch: int) -> ReplicaLease:
+def require_lease_epoch(lease: ReplicaLease | None, epoch: int) -> ReplicaLease:
     """Return the current lease if it has this epoch.
 
     Raises:
         LeaseLost: it does not.
     """
-    if held is None or held.epoch != epoch:
+    if lease is None or lease.epoch != epoch:
         raise LeaseLost(epoch=epoch)
-    return held
+    return lease
 
 
-def check_fence(held: ReplicaLease, fence: int) -> ReplicaLease:
+def check_fence(lease: ReplicaLease, fence: int) -> ReplicaLease:
     """Return the lease if `fence` belongs to its current owner. 0 is the fence of the first owner.
 
     Raises:
         LeaseLost: another owner has taken it over.
     """
-    if (fence or held.epoch) != (held.fence or held.epoch):
-        raise LeaseLost(epoch=held.epoch)
-    return held
+    if (fence or lease.epoch) != (lease.fence or lease.epoch):
+        raise LeaseLost(epoch=lease.epoch)
+    return lease
 
 
-def drained_node(lease: ReplicaLease | None) -> int:
+def get_drained_node_id(lease: ReplicaLease | None) -> int:
     """Return the id of the node that a lease drains; 0: none."""
     return 0 if lease is None or lease.keep_serving else lease.node_id
 
 
-def expired(held: ReplicaLease | None, now_ms: int) -> bool:
+def is_expired(lease: ReplicaLease | None, now_ms: int) -> bool:
     """Return whether a lease has expired."""
-    return held is not None and now_ms >= held.expires_ms
+    return lease is not None and now_ms >= lease.expires_ms
 
 
-def _ttl(ttl_ms: int) -> int:
+def _validate_ttl(ttl_ms: int) -> int:
     if not 0 < ttl_ms <= MAX_TTL_MS:
-        raise InvalidRequest(detail=f"a lease of {exact_duration_text(ttl_ms)} is not between 1 ms and one day")
+        raise InvalidRequest(detail=f"a lease of {format_exact_duration(ttl_ms)} is not between 1 ms and one day")
     return ttl_ms
 
 
@@ -112,6 +116,6 @@ class LeaseId(NamedTuple):
     fence: int
 
     @classmethod
-    def of(cls, lease: ReplicaLease) -> LeaseId:
+    def from_lease(cls, lease: ReplicaLease) -> LeaseId:
         """Return the epoch and the fence of a lease. If the lease was never taken over, its fence equals its epoch."""
         return cls(lease.epoch, lease.fence or lease.epoch)

@@ -12,15 +12,15 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from nodes.raft.applier import CheckpointMade, CommittedEntry
+from nodes.raft.applier import CheckpointMetadata, CommittedEntry
 from nodes.state import membership
-from nodes.state.commands import CommandPosition, apply_command, commands_of
+from nodes.state.commands import CommandPosition, apply_command, decode_commands
 from nodes.state.working import WorkingState
-from nodes.store.store import Files, Store
+from nodes.store.store import Store, StoreFileSystem
 from quiesce.errors import DamagedStore
-from quiesce.failpoints import reach
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import DivergedNodes, Membership, Outcome
+from quiesce_core.base.failpoints import hit_failpoint
 
 # After this many bytes of entries, the changes are written to the store. rocksdict holds the interpreter lock during a
 # write, about 10 ms for each MiB.
@@ -35,16 +35,17 @@ SYNC_BYTES = 16 << 20
 class ReplicatedState:
     """The state machine in `<directory>/store`, with its checkpoints in `<directory>/checkpoints`.
 
-    Only the applier's thread may call `apply`, `install` and `durable_index`. Any thread may call `checkpoint` and use
-    the views of the store. The callbacks run on the applier's thread, after the store has the change that they report.
+    Only the applier's thread may call `apply`, `install_checkpoint` and `sync_applied_entries`. Any thread may call
+    `create_checkpoint` and use the views of the store. The callbacks run on the applier's thread, after the store has
+    the change that they report.
 
     Raises:
         DirectoryInUse, DamagedStore, DiskFailed: the store cannot be opened.
         NodeBelowLevel: the cluster needs a newer version of this program.
     """
 
-    def __init__(self, directory: Path, node_id: int, files: Files | None = None) -> None:
-        files = files or Files()
+    def __init__(self, directory: Path, node_id: int, files: StoreFileSystem | None = None) -> None:
+        files = files or StoreFileSystem()
         self.node_id = node_id
         self.on_lease_changed: Callable[[ReplicaLease | None], None] = lambda _: None
         self.on_checkpoint: Callable[[int, CheckpointPosition], None] = lambda _, __: None
@@ -61,8 +62,8 @@ class ReplicatedState:
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
-        self._lease_seen = self.store.state.lease
-        self.checkpoints.remove_others(self._epoch())
+        self._notified_lease = self.store.state.lease
+        self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -79,9 +80,9 @@ class ReplicatedState:
         """The level of the cluster as of the last applied entry. Must not be changed."""
         return self.store.state.level
 
-    def session_owner(self, session_id: int) -> str:
+    def get_session_owner(self, session_id: int) -> str:
         """Return the user that has opened a session; empty if this is not known."""
-        return self._working.sessions.owner(session_id)
+        return self._working.sessions.get_owner(session_id)
 
     def apply(self, entries: Sequence[CommittedEntry]) -> list[tuple[int, Outcome]]:
         """Apply entries in order. Return (proposal_id, outcome) of each command.
@@ -95,38 +96,38 @@ class ReplicatedState:
         """
         outcomes: list[tuple[int, Outcome]] = []
         with self._lock:
-            unwritten = 0
+            unflushed_bytes = 0
             for entry in entries:
                 if entry.index <= self._working.state.applied[0]:
                     continue
                 self._apply_entry(entry, outcomes)
-                unwritten += len(entry.data)
+                unflushed_bytes += len(entry.data)
                 self._unsynced_entries += 1
                 self._unsynced_bytes += len(entry.data)
                 if self._log_position is not None:
-                    self._take_checkpoint()
-                    unwritten = 0
-                elif unwritten >= FLUSH_BYTES:
+                    self._create_checkpoint()
+                    unflushed_bytes = 0
+                elif unflushed_bytes >= FLUSH_BYTES:
                     self._working.flush()
-                    unwritten = 0
+                    unflushed_bytes = 0
             if self._working.state is not self.store.state:
                 self._working.flush()
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:
-            self.durable_index()
-        self._tell_lease()
+            self.sync_applied_entries()
+        self._notify_lease_change()
         return outcomes
 
-    def checkpoint(self, directory: Path) -> CheckpointMade:
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         """Write a copy of the store for another node to `directory`, which must not exist.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
-            self.store.checkpoint(directory)
-            return CheckpointMade(*self.store.state.applied, self.membership)
+            self.store.create_checkpoint(directory)
+            return CheckpointMetadata(*self.store.state.applied, self.membership)
 
-    def install(self, directory: Path) -> None:
+    def install_checkpoint(self, directory: Path) -> None:
         """Replace the state with such a copy. Its directory is moved. Open views keep the old state.
 
         Raises:
@@ -135,11 +136,11 @@ class ReplicatedState:
             DiskFailed: a disk operation failed, or the disk is full.
         """
         with self._lock:
-            self.store.replace(directory)
+            self.store.replace_with_checkpoint(directory)
             self._working = WorkingState(self.store)
             self._log_position = None
-        self._tell_lease()
-        self.checkpoints.remove_others(self._epoch())
+        self._notify_lease_change()
+        self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
         """Make the current state the first state of a new cluster, at (`index`, `term`) and without a lease.
@@ -152,11 +153,11 @@ class ReplicatedState:
             self._working.set_membership(members)
             # The new cluster uses the node ids again.
             self._working.set_diverged(DivergedNodes())
-            self._working.advance(index, term)
+            self._working.set_applied(index, term)
             self._working.flush()
-        self._tell_lease()
+        self._notify_lease_change()
 
-    def durable_index(self) -> int:
+    def sync_applied_entries(self) -> int:
         """Make all applied entries durable, and return the last index. Only later entries are still needed in the log.
 
         Raises:
@@ -174,45 +175,47 @@ class ReplicatedState:
 
     def _apply_entry(self, entry: CommittedEntry, outcomes: list[tuple[int, Outcome]]) -> None:
         working = self._working
-        done = working.state.commands_done
-        last = working.state.applied[0]
-        if last and entry.index != last + 1:
-            raise DamagedStore(path=self.store.directory, detail=f"entry {last + 1} is missing before {entry.index}")
+        commands_done = working.state.commands_applied
+        last_index = working.state.applied[0]
+        if last_index and entry.index != last_index + 1:
+            raise DamagedStore(
+                path=self.store.directory, detail=f"entry {last_index + 1} is missing before {entry.index}"
+            )
         try:
-            commands = commands_of(entry.data, entry.index, self.node_id) if entry.data else ()
+            commands = decode_commands(entry.data, entry.index, self.node_id) if entry.data else ()
         except DecodeError as error:
             raise DamagedStore(path=self.store.directory, detail=f"entry {entry.index}: {error}") from error
         after_drain = False
         for number, command in enumerate(commands):
-            place = CommandPosition(entry.index, entry.term, number, after_drain)
+            position = CommandPosition(entry.index, entry.term, number, after_drain)
             after_drain = after_drain or command.HasField("drain")
             # If a crash interrupted the entry, the store has the effects of its first commands already.
-            if number < done:
+            if number < commands_done:
                 continue
-            outcome = apply_command(working, command, place)
+            outcome = apply_command(working, command, position)
             outcomes.append((command.proposal_id, outcome))
             if outcome.HasField("log_position") and (
-                self._has_lease() or (command.checkpoint.verify and self._keeps_for_verification())
+                self._has_lease() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
             ):
                 self._log_position = outcome.log_position
             if working.pending.index_bytes >= FLUSH_INDEX_BYTES:
                 working.flush(commands_done=number + 1)
-        working.advance(entry.index, entry.term)
-        if self._log_position is not None and self._epoch() != self._log_position.epoch:
+        working.set_applied(entry.index, entry.term)
+        if self._log_position is not None and self._get_lease_epoch() != self._log_position.epoch:
             self._log_position = None
 
-    def _take_checkpoint(self) -> None:
+    def _create_checkpoint(self) -> None:
         """Write the state as of the checkpoint's entry, and keep a checkpoint of it under its epoch."""
         log_position, self._log_position = self._log_position, None
         self._working.flush()
         if log_position is not None:
-            reach("node.checkpoint.applied")
-            self.checkpoints.take(self.store, log_position.epoch)
-            reach("node.checkpoint.taken")
+            hit_failpoint("node.checkpoint.applied")
+            self.checkpoints.create(self.store, log_position.epoch)
+            hit_failpoint("node.checkpoint.taken")
             self.on_checkpoint(log_position.epoch, log_position)
-            reach("node.checkpoint.noted")
+            hit_failpoint("node.checkpoint.noted")
 
-    def _epoch(self) -> int | None:
+    def _get_lease_epoch(self) -> int | None:
         """Return the epoch of the current lease, even if it is for another node. Checkpoints belong to an epoch."""
         lease = self._working.state.lease
         return lease.epoch if lease is not None else None
@@ -221,48 +224,49 @@ class ReplicatedState:
         lease = self._working.state.lease
         return lease is not None and lease.node_id == self.node_id
 
-    def _keeps_for_verification(self) -> bool:
+    def _should_checkpoint_for_verification(self) -> bool:
         """Return whether this node keeps a checkpoint to verify the snapshot of another node."""
         members = self._working.state.membership
-        return (members is None or self.node_id in membership.voters(members)) and self.may_verify()
+        return (members is None or self.node_id in membership.list_voter_ids(members)) and self.may_verify()
 
-    def _tell_lease(self) -> None:
+    def _notify_lease_change(self) -> None:
         lease = self.store.state.lease
-        if lease is self._lease_seen:
+        if lease is self._notified_lease:
             return
-        self._lease_seen = lease
-        self.checkpoints.remove_others(self._epoch())
+        self._notified_lease = lease
+        self.checkpoints.remove_all_except(self._get_lease_epoch())
         self.on_lease_changed(lease)
 
 
 class Checkpoints:
     """The directories `<data>/checkpoints/<epoch>`. Each is complete or absent."""
 
-    def __init__(self, directory: Path, files: Files) -> None:
+    def __init__(self, directory: Path, files: StoreFileSystem) -> None:
         self.directory = directory
         self._files = files
 
-    def take(self, store: Store, epoch: int) -> None:
+    def create(self, store: Store, epoch: int) -> None:
         """Take a checkpoint of the store. It replaces an earlier one of the same epoch.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
         """
-        final = self.directory / str(epoch)
-        self._files.remove_tree(final)
-        # The store must not stop for longer. After a power failure, `DataDirectory.checkpoint` ignores the checkpoint.
-        store.checkpoint(final, durable=False)
+        directory = self.directory / str(epoch)
+        self._files.remove_tree(directory)
+        # The store must not stop for longer. After a power failure, `DataDirectory.find_checkpoint` ignores the
+        # checkpoint.
+        store.create_checkpoint(directory, durable=False)
 
-    def epochs(self) -> list[int]:
+    def list_epochs(self) -> list[int]:
         """Return the epochs that have a checkpoint, in ascending order."""
-        return sorted(int(entry.name) for entry in self._files.directories(self.directory) if entry.name.isdigit())
+        return sorted(int(entry.name) for entry in self._files.list_directories(self.directory) if entry.name.isdigit())
 
-    def path(self, epoch: int) -> Path:
+    def get_path(self, epoch: int) -> Path:
         """Return the path of an epoch's checkpoint, which may not exist."""
         return self.directory / str(epoch)
 
-    def remove_others(self, epoch: int | None) -> None:
+    def remove_all_except(self, epoch: int | None) -> None:
         """Remove the checkpoints of all other epochs, and incomplete ones that a crash left. None: remove all."""
-        for entry in self._files.directories(self.directory):
+        for entry in self._files.list_directories(self.directory):
             if entry.name != str(epoch):
                 self._files.remove_tree(entry)

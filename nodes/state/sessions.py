@@ -38,12 +38,12 @@ class _Session:
     client: bytes
     last_used_ms: int
     # Writes with a sequence up to this one are refused. Their outcomes are deleted.
-    forgotten_through: int = 0
+    discarded_through: int = 0
     # The sequences whose outcomes are kept, with the size of each outcome in bytes.
-    kept: dict[int, int] = field(default_factory=dict)
+    outcome_sizes: dict[int, int] = field(default_factory=dict)
 
 
-def canonical(request: WriteRequest) -> bytes:
+def encode_canonical(request: WriteRequest) -> bytes:
     """Return a write and its number in bytes that do not depend on the protobuf library of the client.
 
     All protobuf libraries encode the fields of a message without maps in the order of their numbers. A test compares
@@ -57,8 +57,8 @@ def canonical(request: WriteRequest) -> bytes:
     return encoded
 
 
-def digest(encoded: bytes) -> bytes:
-    """Return the digest of a request from `canonical`."""
+def compute_request_digest(encoded: bytes) -> bytes:
+    """Return the digest of a request from `encode_canonical`."""
     return blake3(encoded).digest(_DIGEST_BYTES)
 
 
@@ -71,33 +71,33 @@ class Sessions:
         self._changes = pending.families[META]
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         # Number and total size of the kept outcomes of all sessions.
-        self._count, self._bytes = 0, 0
-        self._load()
+        self._outcome_count, self._outcome_bytes = 0, 0
+        self._load_sessions()
 
     def __len__(self) -> int:
         return len(self._sessions)
 
     def open(self, session_id: int, client: str, now_ms: int) -> OpenSessionResponse:
         """Open a session. If there are too many, the least recently used one is closed."""
-        if len(self._sessions) >= MAX_SESSIONS and (unused := self._longest_unused()) is not None:
-            self._forget(unused)
+        if len(self._sessions) >= MAX_SESSIONS and (evicted_id := self._find_least_recently_used()) is not None:
+            self._delete_session(evicted_id)
         session = _Session(client.encode()[:_MAX_CLIENT_BYTES], now_ms)
         self._sessions[session_id] = session
-        self._store(session_id, session)
+        self._store_session(session_id, session)
         return OpenSessionResponse(session_id=session_id, expires_after_ms=EXPIRES_AFTER_MS)
 
-    def _longest_unused(self, *, but: int = 0) -> int | None:
-        """Return the least recently used session other than `but`, or None."""
-        others = (item for item in self._sessions.items() if item[0] != but)
+    def _find_least_recently_used(self, *, exclude_id: int = 0) -> int | None:
+        """Return the least recently used session other than `exclude_id`, or None."""
+        others = (pair for pair in self._sessions.items() if pair[0] != exclude_id)
         first = next(others, None)
         if first is None:
             return None
         # Of several that were last used at the same time, take the oldest. Their order in memory may change with a
         # restart.
-        equal = itertools.takewhile(lambda item: item[1].last_used_ms == first[1].last_used_ms, others)
-        return min((first[0], *(session_id for session_id, _ in equal)))
+        ties = itertools.takewhile(lambda pair: pair[1].last_used_ms == first[1].last_used_ms, others)
+        return min((first[0], *(session_id for session_id, _ in ties)))
 
-    def owner(self, session_id: int) -> str:
+    def get_owner(self, session_id: int) -> str:
         """Return the user that has opened a session. Any thread may call this.
 
         Empty: the session is unknown, or an earlier version or a cluster without users has opened it.
@@ -106,15 +106,15 @@ class Sessions:
         name, line_break, _ = (b"" if session is None else session.client).partition(b"\n")
         return name.decode() if line_break else ""
 
-    def expire(self, now_ms: int) -> None:
+    def expire_idle(self, now_ms: int) -> None:
         """Close the sessions that were unused for too long."""
         while self._sessions:
             session_id, session = next(iter(self._sessions.items()))
             if session.last_used_ms + EXPIRES_AFTER_MS > now_ms:
                 return
-            self._forget(session_id)
+            self._delete_session(session_id)
 
-    def earlier(self, request: WriteRequest) -> Outcome | None:
+    def find_earlier_outcome(self, request: WriteRequest) -> Outcome | None:
         """Return the outcome that is kept for the request's sequence number, or None if the number is unused.
 
         Raises:
@@ -128,86 +128,91 @@ class Sessions:
             raise SessionExpired(session_id=request.session_id)
         if request.sequence == 0:
             raise InvalidRequest(detail="a write in a session needs a sequence, counted from 1")
-        if request.sequence in session.kept:
-            found = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
-            outcome = Outcome.FromString(found or b"")
+        if request.sequence in session.outcome_sizes:
+            encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
+            outcome = Outcome.FromString(encoded or b"")
             # Outcomes of older versions have no digest. A request without operations asks for the outcome itself.
-            if request.operations and outcome.request_digest not in (b"", digest(canonical(request))):
+            if request.operations and outcome.request_digest not in (
+                b"",
+                compute_request_digest(encode_canonical(request)),
+            ):
                 raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
             outcome.ClearField("request_digest")
             return outcome
-        if request.sequence <= session.forgotten_through:
+        if request.sequence <= session.discarded_through:
             raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
         return None
 
-    def keep(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
+    def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:
         """Store the outcome of a write with its digest. Delete the outcomes that the client has received.
 
-        `encoded` is the request from `canonical`.
+        `encoded` is the request from `encode_canonical`.
         """
         session = self._sessions[request.session_id]
         self._sessions.move_to_end(request.session_id)
         session.last_used_ms = now_ms
         key = keys.outcome_key(request.session_id, request.sequence)
-        outcome.request_digest = digest(encoded)
+        outcome.request_digest = compute_request_digest(encoded)
         value = outcome.SerializeToString(deterministic=True)
         outcome.ClearField("request_digest")
         self._changes[key] = value
-        session.kept[request.sequence] = len(value)
-        self._count += 1
-        self._bytes += len(value)
+        session.outcome_sizes[request.sequence] = len(value)
+        self._outcome_count += 1
+        self._outcome_bytes += len(value)
         # The client cannot have received the answer to this request yet.
         acknowledged = min(request.acknowledged_through, request.sequence - 1)
-        if acknowledged > session.forgotten_through:
-            self._forget_through(request.session_id, session, acknowledged)
-        if len(session.kept) > MAX_OUTCOMES:
-            self._forget_through(request.session_id, session, min(session.kept))
-        self._store(request.session_id, session)
-        while self._count > OUTCOMES or self._bytes > OUTCOMES_BYTES:
-            self._make_room(request.session_id)
+        if acknowledged > session.discarded_through:
+            self._discard_outcomes_through(request.session_id, session, acknowledged)
+        if len(session.outcome_sizes) > MAX_OUTCOMES:
+            self._discard_outcomes_through(request.session_id, session, min(session.outcome_sizes))
+        self._store_session(request.session_id, session)
+        while self._outcome_count > OUTCOMES or self._outcome_bytes > OUTCOMES_BYTES:
+            self._evict_outcomes(request.session_id)
 
-    def _make_room(self, writing: int) -> None:
+    def _evict_outcomes(self, writing_session_id: int) -> None:
         """Close the least recently used other session. If there is none, delete the oldest outcome of this one."""
-        if (unused := self._longest_unused(but=writing)) is not None:
-            self._forget(unused)
+        if (evicted_id := self._find_least_recently_used(exclude_id=writing_session_id)) is not None:
+            self._delete_session(evicted_id)
             return
-        session = self._sessions[writing]
-        self._forget_through(writing, session, min(session.kept))
-        self._store(writing, session)
+        session = self._sessions[writing_session_id]
+        self._discard_outcomes_through(writing_session_id, session, min(session.outcome_sizes))
+        self._store_session(writing_session_id, session)
 
-    def _forget_through(self, session_id: int, session: _Session, through: int) -> None:
+    def _discard_outcomes_through(self, session_id: int, session: _Session, last_sequence: int) -> None:
         # Loop over the range or over the kept outcomes, whichever is smaller: the next sequence may be any number.
-        if through - session.forgotten_through < len(session.kept):
-            candidates = list(session.kept.keys() & range(session.forgotten_through + 1, through + 1))
+        if last_sequence - session.discarded_through < len(session.outcome_sizes):
+            candidates = list(session.outcome_sizes.keys() & range(session.discarded_through + 1, last_sequence + 1))
         else:
-            candidates = [n for n in session.kept if n <= through]
-        self._drop_outcomes(session_id, session, candidates)
-        session.forgotten_through = through
+            candidates = [sequence for sequence in session.outcome_sizes if sequence <= last_sequence]
+        self._delete_outcomes(session_id, session, candidates)
+        session.discarded_through = last_sequence
 
-    def _drop_outcomes(self, session_id: int, session: _Session, sequences: list[int]) -> None:
+    def _delete_outcomes(self, session_id: int, session: _Session, sequences: list[int]) -> None:
         for sequence in sequences:
-            self._bytes -= session.kept.pop(sequence)
-            self._count -= 1
+            self._outcome_bytes -= session.outcome_sizes.pop(sequence)
+            self._outcome_count -= 1
             self._changes[keys.outcome_key(session_id, sequence)] = None
 
-    def _forget(self, session_id: int) -> None:
+    def _delete_session(self, session_id: int) -> None:
         session = self._sessions.pop(session_id)
-        self._drop_outcomes(session_id, session, list(session.kept))
+        self._delete_outcomes(session_id, session, list(session.outcome_sizes))
         self._changes[keys.session_key(session_id)] = None
 
-    def _store(self, session_id: int, session: _Session) -> None:
-        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.forgotten_through) + session.client
+    def _store_session(self, session_id: int, session: _Session) -> None:
+        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.client
         self._changes[keys.session_key(session_id)] = value
 
-    def _load(self) -> None:
+    def _load_sessions(self) -> None:
         engine = self._pending.engine
-        found: dict[int, _Session] = {}
-        for key, value in engine.scan(META, keys.SESSION_PREFIX, keys.after(keys.SESSION_PREFIX)):
-            last_used, forgotten = keys.SESSION_VALUE.unpack_from(value)
-            found[keys.session_of(key)] = _Session(value[keys.SESSION_VALUE.size :], last_used, forgotten)
-        for key, value in engine.scan(META, keys.OUTCOME_PREFIX, keys.after(keys.OUTCOME_PREFIX)):
-            session_id, sequence = keys.outcome_of(key)
-            found[session_id].kept[sequence] = len(value)
-            self._count += 1
-            self._bytes += len(value)
-        self._sessions.update(sorted(found.items(), key=lambda item: (item[1].last_used_ms, item[0])))
+        sessions: dict[int, _Session] = {}
+        for key, value in engine.scan(META, keys.SESSION_PREFIX, keys.get_prefix_end(keys.SESSION_PREFIX)):
+            last_used_ms, discarded_through = keys.SESSION_VALUE.unpack_from(value)
+            sessions[keys.parse_session_key(key)] = _Session(
+                value[keys.SESSION_VALUE.size :], last_used_ms, discarded_through
+            )
+        for key, value in engine.scan(META, keys.OUTCOME_PREFIX, keys.get_prefix_end(keys.OUTCOME_PREFIX)):
+            session_id, sequence = keys.parse_outcome_key(key)
+            sessions[session_id].outcome_sizes[sequence] = len(value)
+            self._outcome_count += 1
+            self._outcome_bytes += len(value)
+        self._sessions.update(sorted(sessions.items(), key=lambda pair: (pair[1].last_used_ms, pair[0])))

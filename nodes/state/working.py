@@ -15,15 +15,15 @@ from msgspec.structs import replace
 from nodes.state.sessions import Sessions
 from nodes.store import keys
 from nodes.store.engine import FAMILIES, INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, Engine
-from nodes.store.metadata import StoreState, encoded_database, store_format
+from nodes.store.metadata import StoreState, encode_database, get_store_format
 from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
-from quiesce._native import checksum_changes
 from quiesce.errors import UnknownDatabase
-from quiesce.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
+from quiesce_core._native import checksum_changes
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 
 Changes = dict[bytes, bytes | None]
 _UNCHANGED = object()
@@ -37,52 +37,52 @@ class WorkingState:
         self.state: StoreState = store.state
         self.pending = PendingChanges(store.engine)
         # An empty store gets it with its first changes.
-        self.pending.families[META][keys.FORMAT] = store_format(self.state)
+        self.pending.families[META][keys.FORMAT] = get_store_format(self.state)
         self.sessions = Sessions(self.pending)
         # False during a store write: a failure at that point cannot be rolled back.
-        self.sound = True
-        self._before = self.state
+        self.can_roll_back = True
+        self._rollback_state = self.state
 
     # --- one command
 
-    def begin(self) -> None:
+    def begin_command(self) -> None:
         """Start to record what `roll_back` needs. It does not undo changes of sessions."""
-        self._before = self.state
-        self.pending.begin()
+        self._rollback_state = self.state
+        self.pending.begin_command()
 
-    def end(self) -> None:
-        """Keep the changes since `begin`."""
-        self.pending.end()
+    def commit_command(self) -> None:
+        """Keep the changes since `begin_command`."""
+        self.pending.commit_command()
 
     def roll_back(self) -> None:
-        """Undo all changes since `begin`, or since the last flush if that is newer."""
-        self.state = self._before
+        """Undo all changes since `begin_command`, or since the last flush if that is newer."""
+        self.state = self._rollback_state
         self.pending.roll_back()
 
     # --- progress
 
-    def advance(self, index: int, term: int) -> None:
+    def set_applied(self, index: int, term: int) -> None:
         """Record that an entry is completely applied."""
-        self.state = replace(self.state, applied=(index, term), commands_done=0)
+        self.state = replace(self.state, applied=(index, term), commands_applied=0)
 
     def flush(self, *, commands_done: int = 0) -> None:
         """Write all pending changes in one batch.
 
         In the middle of an entry, `commands_done` counts its applied commands.
         """
-        self.sound = False
-        if commands_done != self.state.commands_done:
-            self.state = replace(self.state, commands_done=commands_done)
+        self.can_roll_back = False
+        if commands_done != self.state.commands_applied:
+            self.state = replace(self.state, commands_applied=commands_done)
         state, changes = self.state, self.pending.families[META]
         changes[keys.APPLIED] = keys.APPLIED_VALUE.pack(*state.applied, commands_done)
         changes[keys.CLOCK] = state.log_time_ms.to_bytes(8, "big")
-        self.store.commit(self.pending.batch(), state)
-        self._before = state
-        self.sound = True
+        self.store.commit(self.pending.drain_to_batch(), state)
+        self._rollback_state = state
+        self.can_roll_back = True
 
     # --- clock, lease, members, level
 
-    def set_clock(self, log_time_ms: int) -> None:
+    def set_log_time(self, log_time_ms: int) -> None:
         """Set the log time."""
         self.state = replace(self.state, log_time_ms=log_time_ms)
 
@@ -100,7 +100,7 @@ class WorkingState:
         """Set the level of the cluster."""
         self.pending.put(META, keys.LEVEL, level.SerializeToString(deterministic=True))
         self.state = replace(self.state, level=level)
-        self.pending.put(META, keys.FORMAT, store_format(self.state))
+        self.pending.put(META, keys.FORMAT, get_store_format(self.state))
 
     # --- checksums and verification
 
@@ -120,7 +120,9 @@ class WorkingState:
         """Set the account of a user, or delete it with None."""
         encoded = None if account is None else account.SerializeToString(deterministic=True)
         self.pending.put(META, keys.ACCOUNT_PREFIX + name.encode(), encoded)
-        accounts = {other: kept for other, kept in self.state.accounts.items() if other != name}
+        accounts = {
+            other_name: other_account for other_name, other_account in self.state.accounts.items() if other_name != name
+        }
         if account is not None:
             accounts[name] = account
         self.state = replace(self.state, accounts=MappingProxyType(accounts))
@@ -132,56 +134,58 @@ class WorkingState:
 
     # --- databases
 
-    def database(self, name: str) -> DatabaseSchema:
+    def get_schema(self, name: str) -> DatabaseSchema:
         """Return the schema of a database.
 
         Raises:
             UnknownDatabase: there is no database with that name.
         """
-        found = self.state.databases.get(name)
-        if found is None:
+        schema = self.state.databases.get(name)
+        if schema is None:
             raise UnknownDatabase(database=name)
-        return found
+        return schema
 
     def set_database(self, message: Database) -> DatabaseSchema:
         """Set the definition of a database. It replaces an existing one with the same name."""
         schema = DatabaseSchema(message)
-        self.pending.put(SCHEMA, keys.DATABASE.pack(message.id), encoded_database(message))
+        self.pending.put(SCHEMA, keys.DATABASE.pack(message.id), encode_database(message))
         self.state = replace(self.state, databases=MappingProxyType({**self.state.databases, message.name: schema}))
         return schema
 
     def remove_database(self, name: str) -> None:
         """Remove the definition of a database."""
-        schema = self.database(name)
+        schema = self.get_schema(name)
         self.pending.put(SCHEMA, keys.DATABASE.pack(schema.id), None)
-        databases = {other: kept for other, kept in self.state.databases.items() if other != name}
+        databases = {
+            other_name: other_schema for other_name, other_schema in self.state.databases.items() if other_name != name
+        }
         self.state = replace(self.state, databases=MappingProxyType(databases))
 
-    def new_database_id(self) -> int:
+    def allocate_database_id(self) -> int:
         """Return an id that no database has ever had."""
-        number = self.state.next_database
-        self.pending.put(META, keys.NEXT_DATABASE, (number + 1).to_bytes(4, "big"))
-        self.state = replace(self.state, next_database=number + 1)
-        return number
+        database_id = self.state.next_database
+        self.pending.put(META, keys.NEXT_DATABASE, (database_id + 1).to_bytes(4, "big"))
+        self.state = replace(self.state, next_database=database_id + 1)
+        return database_id
 
-    def allocation(self, database: int) -> tuple[int, int]:
+    def get_next_ids(self, database_id: int) -> tuple[int, int]:
         """Return the lowest record cluster id and index id that were never used in a database."""
-        found = self.pending.get(META, keys.allocation_key(database))
-        if found is None:
+        encoded = self.pending.get(META, keys.allocation_key(database_id))
+        if encoded is None:
             return 0, 1
-        cluster, index = keys.unpacked(keys.ALLOCATION_VALUE, found)
-        return cluster, index
+        next_cluster, next_index = keys.unpack_value(keys.ALLOCATION_VALUE, encoded)
+        return next_cluster, next_index
 
-    def set_allocation(self, database: int, cluster: int, index: int) -> None:
+    def set_next_ids(self, database_id: int, next_cluster: int, next_index: int) -> None:
         """Set the lowest record cluster id and index id that were never used in a database."""
-        self.pending.put(META, keys.allocation_key(database), keys.ALLOCATION_VALUE.pack(cluster, index))
+        self.pending.put(META, keys.allocation_key(database_id), keys.ALLOCATION_VALUE.pack(next_cluster, next_index))
 
-    def counted(self, schema: DatabaseSchema) -> Database:
+    def get_definition_with_counters(self, schema: DatabaseSchema) -> Database:
         """Return the definition of a database, with the counters of its record clusters."""
         message = Database()
         message.CopyFrom(schema.message)
         for cluster in message.clusters:
-            cluster.next_position, cluster.records = self.pending.counter(schema.id, cluster.id)
+            cluster.next_position, cluster.records = self.pending.get_counter(schema.id, cluster.id)
         return message
 
 
@@ -193,44 +197,45 @@ class PendingChanges:
         self.families: dict[str, Changes] = {name: {} for name in FAMILIES}
         # Total size of the changed index keys in bytes. A small log entry may change many of them.
         self.index_bytes = 0
-        self.dropped: list[tuple[str, bytes, bytes]] = []
+        self.deleted_ranges: list[tuple[str, bytes, bytes]] = []
         # A batch that was filled elsewhere, for changes that are too large to be kept here.
-        self.begun: Batch | None = None
+        self.prefilled_batch: Batch | None = None
         # (next position, number of records) by (database, record cluster), as of the last command.
         self.counters: dict[tuple[int, int], tuple[int, int]] = {}
-        # (family, key, earlier value) of each change since `begin`, oldest first. None while no such command runs.
+        # (family, key, earlier value) of each change since `begin_command`, oldest first. None while no such command
+        # runs.
         self._undo: list[tuple[str, bytes, object]] | None = None
 
-    def begin(self) -> None:
+    def begin_command(self) -> None:
         """Start to record what `roll_back` needs."""
         self._undo = []
 
-    def end(self) -> None:
-        """Keep the changes since `begin`."""
+    def commit_command(self) -> None:
+        """Keep the changes since `begin_command`."""
         self._undo = None
 
     def roll_back(self) -> None:
-        """Undo all changes since `begin`, or since the last batch if that is newer."""
-        for family, key, earlier in reversed(self._undo or ()):
-            if earlier is _UNCHANGED:
+        """Undo all changes since `begin_command`, or since the last batch if that is newer."""
+        for family, key, previous_value in reversed(self._undo or ()):
+            if previous_value is _UNCHANGED:
                 self.families[family].pop(key, None)
             else:
-                self.families[family][key] = earlier  # type: ignore[assignment]
+                self.families[family][key] = previous_value  # type: ignore[assignment]
         self._undo = None
         # Ranges and the filled batch belong to the current command. Counters are read again from the remaining changes.
-        self.dropped.clear()
-        self.begun = None
+        self.deleted_ranges.clear()
+        self.prefilled_batch = None
         self.counters.clear()
 
-    def batch(self) -> Batch:
+    def drain_to_batch(self) -> Batch:
         """Return all changes as one batch, and clear them."""
         self.index_bytes = 0
-        batch, self.begun = self.begun or self.engine.new_batch(), None
+        batch, self.prefilled_batch = self.prefilled_batch or self.engine.create_batch(), None
         if self._undo is not None:
             self._undo.clear()
-        for family, begin, end in self.dropped:
+        for family, begin, end in self.deleted_ranges:
             self.engine.delete_range(batch, family, begin, end)
-        self.dropped.clear()
+        self.deleted_ranges.clear()
         self.engine.add_changes(batch, self.families)
         for changes in self.families.values():
             changes.clear()
@@ -245,44 +250,45 @@ class PendingChanges:
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the value of a key after the last command."""
-        found = self.families[family].get(key, _UNCHANGED)
-        return self.engine.get(family, key) if found is _UNCHANGED else found  # type: ignore[return-value]
+        value = self.families[family].get(key, _UNCHANGED)
+        return self.engine.get(family, key) if value is _UNCHANGED else value  # type: ignore[return-value]
 
-    def record(self, key: bytes) -> bytes | None:
+    def get_record(self, key: bytes) -> bytes | None:
         """Return the value of a record after the last command."""
         return self.get(RECORDS, key)
 
-    def counter(self, database: int, cluster: int) -> tuple[int, int]:
+    def get_counter(self, database_id: int, cluster: int) -> tuple[int, int]:
         """Return (next position, number of records) of a record cluster."""
-        found = self.counters.get((database, cluster))
-        if found is None:
-            value = self.get(META, keys.counters_key(database, cluster))
-            following, count = (0, 0) if value is None else keys.unpacked(keys.COUNTERS_VALUE, value)
-            found = following, count
-            self.counters[database, cluster] = found
-        return found
+        counter = self.counters.get((database_id, cluster))
+        if counter is None:
+            value = self.get(META, keys.counters_key(database_id, cluster))
+            next_position, count = (0, 0) if value is None else keys.unpack_value(keys.COUNTERS_VALUE, value)
+            counter = next_position, count
+            self.counters[database_id, cluster] = counter
+        return counter
 
-    def set_counter(self, database: int, cluster: int, counter: tuple[int, int]) -> None:
+    def set_counter(self, database_id: int, cluster: int, counter: tuple[int, int]) -> None:
         """Set (next position, number of records) of a record cluster."""
-        self.counters[database, cluster] = counter
-        self.put(META, keys.counters_key(database, cluster), keys.COUNTERS_VALUE.pack(*counter))
+        self.counters[database_id, cluster] = counter
+        self.put(META, keys.counters_key(database_id, cluster), keys.COUNTERS_VALUE.pack(*counter))
 
-    def changed_checksums(self, records: Changes, previous: Changes, start: bytes) -> Changes:
+    def compute_updated_checksums(self, records: Changes, previous: Changes, start_key: bytes) -> Changes:
         """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`.
 
-        Records with keys below `start` are ignored.
+        Records with keys below `start_key` are ignored.
         """
         checksums: Changes = {}
-        for cluster, change in checksum_changes(records, previous, start):
+        for cluster, change in checksum_changes(records, previous, start_key):
             key = keys.CHECKSUM_PREFIX + cluster
             checksums[key] = add_to_checksum(self.get(META, key) or EMPTY_CHECKSUM, change)
         return checksums
 
 
-class Draft:
+class WriteSet:
     """The changes of one command. They have no effect unless `commit` is called.
 
-    A command must read a record with `record` before it replaces or deletes it. The rolling checksum needs the value.
+    A command must read a record with `get_record` before it replaces or deletes it. The rolling checksum needs the
+    value.
     """
 
     __slots__ = ("_checksummed_from", "_previous", "counters", "indexes", "pages", "pending", "records")
@@ -297,39 +303,43 @@ class Draft:
         self.pages: Changes = {}
         self.counters: dict[tuple[int, int], tuple[int, int]] = {}
 
-    def record(self, key: bytes) -> bytes | None:
+    def get_record(self, key: bytes) -> bytes | None:
         """Return the value of a record as this command sees it."""
-        found = self.records.get(key, _UNCHANGED)
-        if found is _UNCHANGED:
-            found = self._previous[key] = self.pending.get(RECORDS, key)
-        return found  # type: ignore[return-value]
+        value = self.records.get(key, _UNCHANGED)
+        if value is _UNCHANGED:
+            value = self._previous[key] = self.pending.get(RECORDS, key)
+        return value  # type: ignore[return-value]
 
-    def entry(self, key: bytes) -> bytes | None:
+    def get_index_entry(self, key: bytes) -> bytes | None:
         """Return the value of an index entry as this command sees it."""
-        found = self.indexes.get(key, _UNCHANGED)
-        return self.pending.get(INDEXES, key) if found is _UNCHANGED else found  # type: ignore[return-value]
+        value = self.indexes.get(key, _UNCHANGED)
+        return self.pending.get(INDEXES, key) if value is _UNCHANGED else value  # type: ignore[return-value]
 
-    def entries(self, keys: Iterable[bytes]) -> Changes:
+    def get_index_entries(self, keys: Iterable[bytes]) -> Changes:
         """Return the values of many index entries as this command sees them."""
-        mine, pending = self.indexes, self.pending.families[INDEXES]
-        found = {key: mine.get(key, pending.get(key, _UNCHANGED)) for key in keys}
-        stored = [key for key, value in found.items() if value is _UNCHANGED]
-        found.update(zip(stored, self.pending.engine.get_many(INDEXES, stored), strict=True))
-        return found  # type: ignore[return-value]
+        own_changes, pending = self.indexes, self.pending.families[INDEXES]
+        values = {key: own_changes.get(key, pending.get(key, _UNCHANGED)) for key in keys}
+        store_keys = [key for key, value in values.items() if value is _UNCHANGED]
+        values.update(zip(store_keys, self.pending.engine.get_many(INDEXES, store_keys), strict=True))
+        return values  # type: ignore[return-value]
 
-    def counter(self, database: int, cluster: int) -> tuple[int, int]:
+    def get_counter(self, database_id: int, cluster: int) -> tuple[int, int]:
         """Return (next position, number of records) of a record cluster as this command sees it."""
-        place = database, cluster
-        return self.counters.get(place) or self.pending.counters.get(place) or self.pending.counter(database, cluster)
+        cluster_key = database_id, cluster
+        return (
+            self.counters.get(cluster_key)
+            or self.pending.counters.get(cluster_key)
+            or self.pending.get_counter(database_id, cluster)
+        )
 
     def commit(self) -> None:
         """Merge the changes into the pending ones."""
         pending = self.pending
         # Every step that can fail must come before the first change.
-        start = self._checksummed_from
-        meta = {} if start is None else pending.changed_checksums(self.records, self._previous, start)
-        for place, counter in self.counters.items():
-            meta[keys.counters_key(*place)] = keys.COUNTERS_VALUE.pack(*counter)
+        start_key = self._checksummed_from
+        meta = {} if start_key is None else pending.compute_updated_checksums(self.records, self._previous, start_key)
+        for cluster_key, counter in self.counters.items():
+            meta[keys.counters_key(*cluster_key)] = keys.COUNTERS_VALUE.pack(*counter)
         pending.counters.update(self.counters)
         families = pending.families
         families[META].update(meta)

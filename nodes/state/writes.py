@@ -10,16 +10,14 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from nodes.state.rebuilds import corrected_entries
-from nodes.state.working import Changes, Draft
+from nodes.state.rebuilds import compute_entry_corrections
+from nodes.state.working import Changes, WriteSet
 from nodes.store import keys
+from nodes.store.case_folding_repair import has_unicode_16_letters
 from nodes.store.engine import INDEXES
-from nodes.store.index_entries import duplicate, key_of
-from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, rid_text, split_record
-from nodes.store.later_letters import has_later_letters
+from nodes.store.index_entries import build_duplicate_key_error, parse_lookup_key
+from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
 from nodes.store.schema import ClassPlan, DatabaseSchema
-from quiesce._native import created_records, doubtful_bodies, stored_records
-from quiesce.constraints import check, check_unchanged
 from quiesce.errors import (
     BatchTooLarge,
     DatabaseImporting,
@@ -33,10 +31,10 @@ from quiesce.errors import (
     UnknownRecord,
     UnknownRecordCluster,
 )
-from quiesce.indexing import IndexPlan, entries_of, plan_index
-from quiesce.records.body import class_of, strict_class_of
+from quiesce.indexing import IndexPlan, build_index_entries, plan_index
+from quiesce.records.body import validate_and_read_class, validate_strictly_and_read_class
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import (
     Create,
     Delete,
@@ -48,26 +46,28 @@ from quiesce.v1.record_pb2 import (
     WriteRequest,
     WriteResponse,
 )
+from quiesce_core._native import created_records, doubtful_bodies, stored_records
+from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
 
 # An index, its new keys, and the record id of each key.
-_Added = tuple[IndexPlan, list[bytes], list[bytes]]
+_AddedKeys = tuple[IndexPlan, list[bytes], list[bytes]]
 # Maximum size of the index keys that one request removes and adds. A small body may have many keys in a composite
 # index, or in many indexes.
-MAX_BYTES = 64 << 20
+MAX_INDEX_KEY_BYTES = 64 << 20
 # Added to the length of each key, because even a short key takes about 10 µs.
-KEY_BYTES = 64
+KEY_OVERHEAD_BYTES = 64
 # From this level on, a document with an invalid reserved key is refused: see docs/decisions/0094.
 RESERVED_KEYS_LEVEL = 3
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _BLOB = RecordKind.RECORD_KIND_BLOB
 
 
-def write(
-    draft: Draft,
+def apply_write_request(
+    write_set: WriteSet,
     schema: DatabaseSchema,
     request: WriteRequest,
     encoded: bytes,
-    index: int,
+    log_index: int,
     response: WriteResponse,
     *,
     level: int,
@@ -81,299 +81,325 @@ def write(
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
             DatabaseImporting, DatabaseNotImporting, BatchTooLarge, EngineCluster.
     """
-    writer = _Writer(draft, schema, index, response, level)
-    if not writer.create_all(request, encoded):
+    writer = _WriteApplier(write_set, schema, log_index, response, level)
+    if not writer.try_native_creates(request, encoded):
         for operation in request.operations:
             writer.apply(operation)
         if schema.message.indexes:
             if schema.ci_indexes:
-                for plan, doubtful in writer.indexes.keys_with_later_letters():
-                    draft.indexes.update(corrected_entries(draft.pending, schema, plan, doubtful, level))
-            writer.indexes.settle(draft)
-    draft.commit()
+                for plan, suspect_keys in writer.indexes.find_keys_needing_correction():
+                    write_set.indexes.update(
+                        compute_entry_corrections(write_set.pending, schema, plan, suspect_keys, level)
+                    )
+            writer.indexes.apply_to(write_set)
+    write_set.commit()
 
 
-class _Writer:
-    def __init__(self, draft: Draft, schema: DatabaseSchema, index: int, response: WriteResponse, level: int) -> None:
-        self.draft = draft
+class _WriteApplier:
+    def __init__(
+        self, write_set: WriteSet, schema: DatabaseSchema, log_index: int, response: WriteResponse, level: int
+    ) -> None:
+        self.write_set = write_set
         self.schema = schema
-        self.stamp = keys.STAMP.pack(index)
+        self.stamp = keys.STAMP.pack(log_index)
         self.response = response
-        self.response.index = index
+        self.response.index = log_index
         self.indexes = IndexChanges()
         self.level = level
-        self.check_body = strict_class_of if level >= RESERVED_KEYS_LEVEL else class_of
+        self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
 
-    def create_all(self, request: WriteRequest, encoded: bytes) -> bool:
+    def try_native_creates(self, request: WriteRequest, encoded: bytes) -> bool:
         """Apply a request that only creates documents of one class without indexes and constraints.
 
         Return False if the request, or one of its documents, needs `apply`. Then nothing has changed. The result is the
         same as that of `apply`, but no Python code runs for each record.
         """
-        schema, draft = self.schema, self.draft
+        schema, write_set = self.schema, self.write_set
         class_name = request.operations[0].create.class_name if request.operations else ""
         plan = schema.plans.get(class_name)
-        if plan is None or plan.read is not None or plan.default_cluster is None or schema.importing:
+        if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
             return False
         cluster = plan.default_cluster
-        position, count = draft.counter(schema.id, cluster)
+        position, count = write_set.get_counter(schema.id, cluster)
         if cluster in schema.engine_clusters or position + len(request.operations) > MAX_POSITION:
             return False
-        found = created_records(encoded, class_name, keys.CLUSTER.pack(schema.id, cluster), position)
-        if found is None:
+        created = created_records(encoded, class_name, keys.CLUSTER.pack(schema.id, cluster), position)
+        if created is None:
             return False
-        draft.records, written = found
-        self.response.MergeFromString(written)
-        following = position + len(draft.records)
-        draft.counters[schema.id, cluster] = (following, count + len(draft.records))
-        for page in range(position >> PAGE_SHIFT, (following - 1 >> PAGE_SHIFT) + 1):
-            self._touch(cluster, page << PAGE_SHIFT)
+        write_set.records, encoded_response = created
+        self.response.MergeFromString(encoded_response)
+        next_position = position + len(write_set.records)
+        write_set.counters[schema.id, cluster] = (next_position, count + len(write_set.records))
+        for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
+            self._mark_page_changed(cluster, page << PAGE_SHIFT)
         return True
 
     def apply(self, operation: Operation) -> None:
         """Apply one operation."""
         kind = operation.WhichOneof("operation")
         if kind == "create":
-            self.create(operation.create)
+            self.create_record(operation.create)
         elif kind == "update":
-            self.update(operation.update)
+            self.update_record(operation.update)
         elif kind == "delete":
-            self.delete(operation.delete)
+            self.delete_record(operation.delete)
         elif kind == "expect":
-            self.expect(operation.expect)
+            self.check_precondition(operation.expect)
         elif kind == "fill":
-            self.fill(operation.fill)
+            self.bulk_load_records(operation.fill)
         else:
             raise InvalidRequest(detail="an operation is empty")
 
-    def create(self, create: Create) -> None:
-        schema, draft = self.schema, self.draft
+    def create_record(self, create: Create) -> None:
+        schema, write_set = self.schema, self.write_set
         body, kind = create.body, create.kind
         if schema.importing:
             raise DatabaseImporting(database=schema.name)
-        if create.HasField("cluster") and schema.filling(create.cluster):
+        if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
             raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
-        cluster, plan = self._place(create)
+        cluster, plan = self._select_record_cluster(create)
         if cluster in schema.engine_clusters:
-            schema.check_exported(cluster)
-        position, count = draft.counter(schema.id, cluster)
+            schema.check_cluster_exportable(cluster)
+        position, count = write_set.get_counter(schema.id, cluster)
         if create.HasField("position") and create.position != position:
             raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
         self.response.written.add(cluster=cluster, position=position, version=1, kind=kind)
-        if plan is not None and plan.read is not None and kind == _DOCUMENT:
-            where = f"a new record in class `{plan.name}`"
-            _, values = plan.read(body)
-            check(plan.constraints, values, plan.places)
+        if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
+            location = f"a new record in class `{plan.name}`"
+            _, values = plan.read_fields(body)
+            check_constraints(plan.constraints, values, plan.field_positions)
             if plan.indexes:
-                self._index(plan, cluster, position, None, values, where)
-        draft.records[RECORD.pack(schema.id, cluster, position)] = RECORD_HEADER.pack(1, kind) + body
-        draft.counters[schema.id, cluster] = (position + 1, count + 1)
-        self._touch(cluster, position)
+                self._update_index_entries(plan, cluster, position, None, values, location)
+        write_set.records[RECORD.pack(schema.id, cluster, position)] = RECORD_HEADER.pack(1, kind) + body
+        write_set.counters[schema.id, cluster] = (position + 1, count + 1)
+        self._mark_page_changed(cluster, position)
 
-    def fill(self, fill: Fill) -> None:
+    def bulk_load_records(self, bulk_load: Fill) -> None:
         """Store records of an import with their positions and versions. Some of them may be in the store already."""
-        schema, draft, cluster = self.schema, self.draft, fill.cluster
-        plan = schema.cluster_plan(cluster)
-        if not schema.filling(cluster):
+        schema, write_set, cluster = self.schema, self.write_set, bulk_load.cluster
+        plan = schema.get_cluster_plan(cluster)
+        if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
-        schema.check_exported(cluster)
-        positions, bodies, records = records_of(schema.id, fill, self.check_body)
-        following, count = draft.counter(schema.id, cluster)
-        there = self._there_already(records) if positions[0] < following else ()
-        fresh = list(zip(positions, bodies, strict=True))
-        if there:
-            fresh = [one for key, one in zip(records, fresh, strict=True) if key not in there]
-        if plan is not None and fill.kind == _DOCUMENT:
-            self._index_new(plan, cluster, fresh)
-        draft.records.update(records)
-        draft.counters[schema.id, cluster] = (max(following, positions[-1] + 1), count + len(fresh))
-        for page in dict.fromkeys(position >> PAGE_SHIFT for position, _ in fresh):
-            self._touch(cluster, page << PAGE_SHIFT)
-        self.response.written.add(cluster=cluster, position=positions[-1], version=fill.versions[-1], kind=fill.kind)
+        schema.check_cluster_exportable(cluster)
+        positions, bodies, records = parse_bulk_load(schema.id, bulk_load, self.check_body)
+        next_position, count = write_set.get_counter(schema.id, cluster)
+        existing_keys = self._find_existing_keys(records) if positions[0] < next_position else ()
+        new_records = list(zip(positions, bodies, strict=True))
+        if existing_keys:
+            new_records = [record for key, record in zip(records, new_records, strict=True) if key not in existing_keys]
+        if plan is not None and bulk_load.kind == _DOCUMENT:
+            self._index_new_records(plan, cluster, new_records)
+        write_set.records.update(records)
+        write_set.counters[schema.id, cluster] = (max(next_position, positions[-1] + 1), count + len(new_records))
+        for page in dict.fromkeys(position >> PAGE_SHIFT for position, _ in new_records):
+            self._mark_page_changed(cluster, page << PAGE_SHIFT)
+        self.response.written.add(
+            cluster=cluster, position=positions[-1], version=bulk_load.versions[-1], kind=bulk_load.kind
+        )
 
-    def _index_new(self, plan: ClassPlan, cluster: int, records: Sequence[tuple[int, bytes]]) -> None:
+    def _index_new_records(self, plan: ClassPlan, cluster: int, records: Sequence[tuple[int, bytes]]) -> None:
         """Index the records of a database that is being imported. It has no constraints yet."""
-        read, where = plan.read, f"a new record in class `{plan.name}`"
+        read, location = plan.read_fields, f"a new record in class `{plan.name}`"
         if read is None:
             return
         rows = [(ENTRY_RID.pack(cluster, position), read(body)[1]) for position, body in records]
         for index in plan.indexes:
-            self.indexes.add(index, ((rid, entries_of(index, values, plan.places, rid, where)) for rid, values in rows))
+            self.indexes.add_entries(
+                index,
+                (
+                    (rid, build_index_entries(index, values, plan.field_positions, rid, location))
+                    for rid, values in rows
+                ),
+            )
 
-    def _there_already(self, records: Mapping[bytes, bytes]) -> set[bytes]:
+    def _find_existing_keys(self, records: Mapping[bytes, bytes]) -> set[bytes]:
         """Return the keys of the records that are in the store already.
 
         Raises:
             InvalidRequest: the store has a different record at the same position.
         """
-        found = set()
+        existing_keys = set()
         for key, value in records.items():
-            there = self.draft.record(key)
-            if there is None:
+            stored_value = self.write_set.get_record(key)
+            if stored_value is None:
                 continue
-            if there != value:
+            if stored_value != value:
                 _, cluster, position = RECORD.unpack(key)
-                raise InvalidRequest(detail=f"record {rid_text(cluster, position)} already exists")
-            found.add(key)
-        return found
+                raise InvalidRequest(detail=f"record {format_rid(cluster, position)} already exists")
+            existing_keys.add(key)
+        return existing_keys
 
-    def update(self, update: Update) -> None:
+    def update_record(self, update: Update) -> None:
         cluster, position = update.cluster, update.position
-        expected = update.expected_version if update.HasField("expected_version") else None
-        key, version, kind, before = self._existing(cluster, position, expected)
+        expected_version = update.expected_version if update.HasField("expected_version") else None
+        key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
         body = update.body
         if kind == _DOCUMENT:
-            where = rid_text(cluster, position)
-            class_name = self.check_body(body, where)
-            plan = self.schema.cluster_plan(cluster)
-            if not _same_class(class_name, plan) and class_name != class_of(before, where):
-                raise self._misplaced(class_name, plan, cluster, where)
-            if plan is not None and plan.read is not None:
-                _, values = plan.read(body)
-                _, values_before = plan.read(before)
-                check(plan.constraints, values, plan.places)
-                check_unchanged(plan.constraints, values_before, values, plan.places)
+            location = format_rid(cluster, position)
+            class_name = self.check_body(body, location)
+            plan = self.schema.get_cluster_plan(cluster)
+            if not _is_same_class(class_name, plan) and class_name != validate_and_read_class(old_body, location):
+                raise self._build_class_mismatch_error(class_name, plan, cluster, location)
+            if plan is not None and plan.read_fields is not None:
+                _, values = plan.read_fields(body)
+                _, old_values = plan.read_fields(old_body)
+                check_constraints(plan.constraints, values, plan.field_positions)
+                check_read_only_unchanged(plan.constraints, old_values, values, plan.field_positions)
                 if plan.indexes:
-                    self._index(plan, cluster, position, values_before, values, where)
+                    self._update_index_entries(plan, cluster, position, old_values, values, location)
         if version >= keys.MAX_VERSION:
-            raise InvalidRequest(detail=f"record {rid_text(cluster, position)} has reached the highest version number")
-        self.draft.records[key] = RECORD_HEADER.pack(version + 1, kind) + body
-        self._touch(cluster, position)
+            raise InvalidRequest(
+                detail=f"record {format_rid(cluster, position)} has reached the highest version number"
+            )
+        self.write_set.records[key] = RECORD_HEADER.pack(version + 1, kind) + body
+        self._mark_page_changed(cluster, position)
         self.response.written.add(cluster=cluster, position=position, version=version + 1, kind=kind)
 
-    def delete(self, delete: Delete) -> None:
+    def delete_record(self, delete: Delete) -> None:
         cluster, position = delete.cluster, delete.position
-        expected = delete.expected_version if delete.HasField("expected_version") else None
-        key, version, kind, before = self._existing(cluster, position, expected)
-        plan = self.schema.cluster_plan(cluster)
-        if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read is not None:
-            _, values = plan.read(before)
-            self._index(plan, cluster, position, values, None, rid_text(cluster, position))
-        self.draft.records[key] = None
-        following, count = self.draft.counter(self.schema.id, cluster)
-        self.draft.counters[self.schema.id, cluster] = (following, count - 1)
-        self._touch(cluster, position)
+        expected_version = delete.expected_version if delete.HasField("expected_version") else None
+        key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
+        plan = self.schema.get_cluster_plan(cluster)
+        if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
+            _, values = plan.read_fields(old_body)
+            self._update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
+        self.write_set.records[key] = None
+        next_position, count = self.write_set.get_counter(self.schema.id, cluster)
+        self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
+        self._mark_page_changed(cluster, position)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
 
-    def expect(self, expect: Expect) -> None:
+    def check_precondition(self, expect: Expect) -> None:
         """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""
-        pending = self.draft.pending
+        pending = self.write_set.pending
         if expect.WhichOneof("what") == "record":
-            wanted = expect.record
-            version = wanted.version if wanted.HasField("version") else None
-            _, found, kind, _ = self._existing(wanted.cluster, wanted.position, version, pending.record)
-            self.response.written.add(cluster=wanted.cluster, position=wanted.position, version=found, kind=kind)
+            expected = expect.record
+            version = expected.version if expected.HasField("version") else None
+            _, actual_version, kind, _ = self._read_existing_record(
+                expected.cluster, expected.position, version, pending.get_record
+            )
+            self.response.written.add(
+                cluster=expected.cluster, position=expected.position, version=actual_version, kind=kind
+            )
             return
         if expect.WhichOneof("what") != "free_key":
             raise InvalidRequest(detail="an expectation is empty")
         if self.schema.importing:
             raise DatabaseImporting(database=self.schema.name)
-        plan = plan_index(self.schema.id, self.schema.index(expect.free_key.index_name))
+        plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
         if not plan.unique:
             raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
-        key = key_of(plan, expect.free_key.key)
+        key = parse_lookup_key(plan, expect.free_key.key)
         holder = pending.get(INDEXES, key)
-        if has_later_letters(plan, key):
-            holder = corrected_entries(pending, self.schema, plan, [key], self.level).get(key, holder)
+        if has_unicode_16_letters(plan, key):
+            holder = compute_entry_corrections(pending, self.schema, plan, [key], self.level).get(key, holder)
         if holder is not None:
-            rid = rid_text(*ENTRY_RID.unpack(holder))
-            raise DuplicateKey(key=plan.text(key), index=plan.name, rid=rid, other="another record")
+            rid = format_rid(*ENTRY_RID.unpack(holder))
+            raise DuplicateKey(key=plan.format_entry_key(key), index=plan.name, rid=rid, other="another record")
         self.response.written.add()
 
-    def _place(self, create: Create) -> tuple[int, ClassPlan | None]:
+    def _select_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
         """Return the record cluster for a new record, and the plan of its class."""
         schema = self.schema
         by_class = create.WhichOneof("place") == "class_name"
         if create.kind == _BLOB:
             if by_class:
                 raise InvalidRequest(detail="a blob has no class; select a record cluster for it")
-            plan = schema.cluster_plan(create.cluster)
+            plan = schema.get_cluster_plan(create.cluster)
             if plan is not None:
                 raise InvalidRequest(detail=f"record cluster {create.cluster} is for documents of class `{plan.name}`")
             return create.cluster, plan
         if create.kind != _DOCUMENT:
             raise InvalidRequest(detail="a record is either a document or a blob")
         if by_class:
-            wanted = create.class_name
-            class_name = self.check_body(create.body, f"a new record in class `{wanted}`")
-            plan = schema.plans.get(wanted) or schema.plan(wanted)
-            if class_name != plan.name and not _same_class(class_name, plan):
+            requested_class = create.class_name
+            class_name = self.check_body(create.body, f"a new record in class `{requested_class}`")
+            plan = schema.plans.get(requested_class) or schema.get_class_plan(requested_class)
+            if class_name != plan.name and not _is_same_class(class_name, plan):
                 raise InvalidDocument(
-                    where=f"a new record in class `{wanted}`", detail=f"its @class is {class_name or 'absent'}"
+                    where=f"a new record in class `{requested_class}`", detail=f"its @class is {class_name or 'absent'}"
                 )
             if plan.default_cluster is None:
                 raise InvalidRequest(detail=f"class `{plan.name}` is abstract and holds no records")
             return plan.default_cluster, plan
         cluster = create.cluster
-        where = f"a new record in cluster {cluster}"
-        class_name = self.check_body(create.body, where)
-        plan = schema.cluster_plan(cluster)
-        if not _same_class(class_name, plan):
-            raise self._misplaced(class_name, plan, cluster, where)
+        location = f"a new record in cluster {cluster}"
+        class_name = self.check_body(create.body, location)
+        plan = schema.get_cluster_plan(cluster)
+        if not _is_same_class(class_name, plan):
+            raise self._build_class_mismatch_error(class_name, plan, cluster, location)
         return cluster, plan
 
-    def _misplaced(
-        self, class_name: str | None, plan: ClassPlan | None, cluster: int, where: str
+    def _build_class_mismatch_error(
+        self, class_name: str | None, plan: ClassPlan | None, cluster: int, location: str
     ) -> InvalidDocument | UnknownClass:
-        if class_name is not None and lower_case(class_name) not in self.schema.classes:
+        if class_name is not None and to_lower_case(class_name) not in self.schema.classes:
             return UnknownClass(class_name=class_name, database=self.schema.name)
         owner = "no class" if plan is None else f"class `{plan.name}`"
-        given = "it has no @class" if class_name is None else f"its @class is {class_name}"
-        return InvalidDocument(where=where, detail=f"{given}, but record cluster {cluster} belongs to {owner}")
+        class_text = "it has no @class" if class_name is None else f"its @class is {class_name}"
+        return InvalidDocument(where=location, detail=f"{class_text}, but record cluster {cluster} belongs to {owner}")
 
-    def _existing(
-        self, cluster: int, position: int, expected: int | None, read: Callable[[bytes], bytes | None] | None = None
+    def _read_existing_record(
+        self,
+        cluster: int,
+        position: int,
+        expected_version: int | None,
+        read: Callable[[bytes], bytes | None] | None = None,
     ) -> tuple[bytes, int, int, bytes]:
         """Return key, version, kind and body of a record. By default, earlier operations of the batch are included."""
         if self.schema.importing:
             raise DatabaseImporting(database=self.schema.name)
-        if self.schema.cluster(cluster).importing:
+        if self.schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
         key = RECORD.pack(self.schema.id, cluster, position)
-        value = (read or self.draft.record)(key)
+        value = (read or self.write_set.get_record)(key)
         if value is None:
-            raise UnknownRecord(rid=rid_text(cluster, position), database=self.schema.name)
+            raise UnknownRecord(rid=format_rid(cluster, position), database=self.schema.name)
         version, kind, body = split_record(value)
-        if expected is not None and expected != version:
-            raise StaleVersion(rid=rid_text(cluster, position), actual=version, expected=expected)
+        if expected_version is not None and expected_version != version:
+            raise StaleVersion(rid=format_rid(cluster, position), actual=version, expected=expected_version)
         return key, version, kind, body
 
-    def _index(
+    def _update_index_entries(
         self,
         plan: ClassPlan,
         cluster: int,
         position: int,
-        before: tuple[Any, ...] | None,
-        values: tuple[Any, ...] | None,
-        where: str,
+        old_values: tuple[Any, ...] | None,
+        new_values: tuple[Any, ...] | None,
+        location: str,
     ) -> None:
         """Compute the index entries of a record from its values before and after. None: the record does not exist."""
-        tail = ENTRY_RID.pack(cluster, position)
-        places = plan.places
-        keys_of_all: list[list[bytes]] = []
+        rid = ENTRY_RID.pack(cluster, position)
+        field_positions = plan.field_positions
+        key_lists: list[list[bytes]] = []
         for index in plan.indexes:
-            old = [] if before is None else entries_of(index, before, places, tail, where)
-            new = [] if values is None else entries_of(index, values, places, tail, where)
-            keys_of_all += (old, new)
-            self.indexes.change(index, tail, old, new)
-        self.indexes.weigh(*keys_of_all)
+            old_keys = (
+                [] if old_values is None else build_index_entries(index, old_values, field_positions, rid, location)
+            )
+            new_keys = (
+                [] if new_values is None else build_index_entries(index, new_values, field_positions, rid, location)
+            )
+            key_lists += (old_keys, new_keys)
+            self.indexes.replace_entries(index, rid, old_keys, new_keys)
+        self.indexes.count_key_bytes(*key_lists)
 
-    def _touch(self, cluster: int, position: int) -> None:
+    def _mark_page_changed(self, cluster: int, position: int) -> None:
         """Stamp the page of a record with this log index, so that the next snapshot reads the page."""
-        self.draft.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp
+        self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp
 
 
-def _same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
+def _is_same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
     """Return whether a record with this @class fits a record cluster with this plan. Both may be None."""
     if class_name is None or plan is None:
         return class_name is None and plan is None
-    return class_name == plan.name or lower_case(class_name) == lower_case(plan.name)
+    return class_name == plan.name or to_lower_case(class_name) == to_lower_case(plan.name)
 
 
-def records_of(
-    database: int, fill: Fill, check_body: Callable[[bytes, str], object]
+def parse_bulk_load(
+    database_id: int, bulk_load: Fill, check_body: Callable[[bytes, str], object]
 ) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
     """Return positions, bodies, and the keys and values for the store, all in the order of the fill.
 
@@ -381,26 +407,26 @@ def records_of(
         InvalidRequest: the fill is inconsistent, or a position or version is too large.
         InvalidDocument: a body is not a document.
     """
-    positions, versions, bodies = list(fill.positions), list(fill.versions), list(fill.bodies)
-    if fill.kind not in (_DOCUMENT, _BLOB):
+    positions, versions, bodies = list(bulk_load.positions), list(bulk_load.versions), list(bulk_load.bodies)
+    if bulk_load.kind not in (_DOCUMENT, _BLOB):
         raise InvalidRequest(detail="a record is either a document or a blob")
     if not positions or not len(positions) == len(versions) == len(bodies):
         raise InvalidRequest(detail="a fill needs one position, one version and one body for each record")
     if any(map(operator.ge, positions, positions[1:])):
         raise InvalidRequest(detail="the positions of a fill must be in ascending order")
     if positions[-1] > MAX_CHOSEN_POSITION:
-        rid = keys.rid_text(fill.cluster, positions[-1])
+        rid = keys.format_rid(bulk_load.cluster, positions[-1])
         raise InvalidRequest(detail=f"record {rid}: the greatest position of an import is {MAX_CHOSEN_POSITION}")
-    if (version := max(versions)) > keys.MAX_CHOSEN_VERSION:
-        rid = keys.rid_text(fill.cluster, positions[versions.index(version)])
+    if (version := max(versions)) > keys.MAX_IMPORTED_VERSION:
+        rid = keys.format_rid(bulk_load.cluster, positions[versions.index(version)])
         raise InvalidRequest(
-            detail=f"record {rid} has version {version}; the greatest of an import is {keys.MAX_CHOSEN_VERSION}"
+            detail=f"record {rid} has version {version}; the greatest of an import is {keys.MAX_IMPORTED_VERSION}"
         )
-    if fill.kind == _DOCUMENT:
-        for place in doubtful_bodies(bodies):
-            check_body(bodies[place], keys.rid_text(fill.cluster, positions[place]))
-    cluster = keys.CLUSTER.pack(database, fill.cluster)
-    return positions, bodies, stored_records(cluster, fill.kind, positions, versions, bodies)
+    if bulk_load.kind == _DOCUMENT:
+        for body_index in doubtful_bodies(bodies):
+            check_body(bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index]))
+    cluster = keys.CLUSTER.pack(database_id, bulk_load.cluster)
+    return positions, bodies, stored_records(cluster, bulk_load.kind, positions, versions, bodies)
 
 
 class IndexChanges:
@@ -412,94 +438,94 @@ class IndexChanges:
         self._bytes = 0
         # (index, record id) → (plan, entries before the request, entries now).
         self._touched: dict[tuple[int, bytes], tuple[IndexPlan, list[bytes], list[bytes]]] = {}
-        self._added: list[_Added] = []
+        self._added: list[_AddedKeys] = []
 
-    def weigh(self, *keys: list[bytes]) -> None:
+    def count_key_bytes(self, *key_lists: list[bytes]) -> None:
         """Add up the size of the keys that the operations remove and add.
 
         Raises:
             BatchTooLarge: the operations together exceed the limit. A single operation may exceed it.
         """
-        size = sum(sum(map(len, one)) + KEY_BYTES * len(one) for one in keys)
-        before, self._bytes = self._bytes, self._bytes + size
-        if before and self._bytes > MAX_BYTES:
-            raise BatchTooLarge(size=self._bytes, unit="bytes of index keys", limit=MAX_BYTES)
+        size = sum(sum(map(len, key_list)) + KEY_OVERHEAD_BYTES * len(key_list) for key_list in key_lists)
+        previous_bytes, self._bytes = self._bytes, self._bytes + size
+        if previous_bytes and self._bytes > MAX_INDEX_KEY_BYTES:
+            raise BatchTooLarge(size=self._bytes, unit="bytes of index keys", limit=MAX_INDEX_KEY_BYTES)
 
-    def change(self, index: IndexPlan, rid: bytes, old: list[bytes], new: list[bytes]) -> None:
-        """Record that the entries of a record in an index change from `old` to `new`."""
+    def replace_entries(self, index: IndexPlan, rid: bytes, old_keys: list[bytes], new_keys: list[bytes]) -> None:
+        """Record that the entries of a record in an index change from `old_keys` to `new_keys`."""
         # Move the record to the end: in a DICTIONARY index, the last writer gets the key.
         earlier = self._touched.pop((index.id, rid), None)
-        self._touched[index.id, rid] = (index, old if earlier is None else earlier[1], new)
+        self._touched[index.id, rid] = (index, old_keys if earlier is None else earlier[1], new_keys)
 
-    def add(self, index: IndexPlan, entries: Iterable[tuple[bytes, list[bytes]]]) -> None:
+    def add_entries(self, index: IndexPlan, entries: Iterable[tuple[bytes, list[bytes]]]) -> None:
         """Record the entries of many records that had none in an index. Each item has the record id and its keys.
 
         Raises:
-            BatchTooLarge: as `weigh`.
+            BatchTooLarge: as `count_key_bytes`.
         """
         keys: list[bytes] = []
         rids: list[bytes] = []
-        for rid, new in entries:
-            self.weigh(new)
-            keys += new
-            rids += [rid] * len(new)
+        for rid, new_keys in entries:
+            self.count_key_bytes(new_keys)
+            keys += new_keys
+            rids += [rid] * len(new_keys)
         self._added.append((index, keys, rids))
 
-    def keys_with_later_letters(self) -> Iterable[tuple[IndexPlan, list[bytes]]]:
+    def find_keys_needing_correction(self) -> Iterable[tuple[IndexPlan, list[bytes]]]:
         """Return the old and new keys whose entries may need a correction first, by index."""
         changed = [(index, old + new) for index, old, new in self._touched.values()]
         changed += [(index, new) for index, new, _ in self._added]
-        doubtful: dict[int, tuple[IndexPlan, list[bytes]]] = {}
+        suspect_keys: dict[int, tuple[IndexPlan, list[bytes]]] = {}
         for index, index_keys in changed:
             for key in index_keys:
-                if has_later_letters(index, key):
-                    doubtful.setdefault(index.id, (index, []))[1].append(key)
-        return doubtful.values()
+                if has_unicode_16_letters(index, key):
+                    suspect_keys.setdefault(index.id, (index, []))[1].append(key)
+        return suspect_keys.values()
 
-    def settle(self, draft: Draft) -> None:
+    def apply_to(self, write_set: WriteSet) -> None:
         """Write the changes to the draft.
 
         Raises:
             DuplicateKey: a unique key belongs to another record.
         """
-        indexes = draft.indexes
+        indexes = write_set.indexes
         added = list(self._added)
         for (_, rid), (index, old, new) in self._touched.items():
-            for key in _without(old, new):
-                if not index.unique or draft.entry(key) == rid:
+            for key in _subtract_keys(old, new):
+                if not index.unique or write_set.get_index_entry(key) == rid:
                     indexes[key] = None
-            new_keys = _without(new, old)
+            new_keys = _subtract_keys(new, old)
             added.append((index, new_keys, [rid] * len(new_keys)))
-        for index, new_keys, rids in _by_index(added):
+        for index, new_keys, rids in _group_by_index(added):
             if index.unique:
-                indexes.update(_taken(draft, index, new_keys, rids))
+                indexes.update(_claim_unique_keys(write_set, index, new_keys, rids))
             else:
                 indexes.update(dict.fromkeys(new_keys, b""))
 
 
-def _by_index(added: list[_Added]) -> list[_Added]:
+def _group_by_index(added: list[_AddedKeys]) -> list[_AddedKeys]:
     """Merge the changes of each index, so that the store is read only once per index."""
-    found: dict[int, _Added] = {}
+    groups: dict[int, _AddedKeys] = {}
     for index, new_keys, rids in added:
-        _, all_keys, all_rids = found.setdefault(index.id, (index, [], []))
+        _, all_keys, all_rids = groups.setdefault(index.id, (index, [], []))
         all_keys += new_keys
         all_rids += rids
-    return list(found.values())
+    return list(groups.values())
 
 
-def _taken(draft: Draft, index: IndexPlan, keys: list[bytes], rids: list[bytes]) -> Changes:
+def _claim_unique_keys(write_set: WriteSet, index: IndexPlan, keys: list[bytes], rids: list[bytes]) -> Changes:
     """Return the unique keys with the records that get them. Raises DuplicateKey."""
-    held = draft.entries(keys)
+    holders = write_set.get_index_entries(keys)
     for key, rid in zip(keys, rids, strict=True):
-        holder = held[key]
-        if holder is not None and holder != rid and not index.takes_over:
-            raise duplicate(index, key, holder, rid)
-        held[key] = rid
-    return held
+        holder = holders[key]
+        if holder is not None and holder != rid and not index.replaces_duplicates:
+            raise build_duplicate_key_error(index, key, holder, rid)
+        holders[key] = rid
+    return holders
 
 
-def _without(entries: list[bytes], others: list[bytes]) -> list[bytes]:
-    if not others:
+def _subtract_keys(entries: list[bytes], excluded_keys: list[bytes]) -> list[bytes]:
+    if not excluded_keys:
         return entries
-    excluded = set(others)
+    excluded = set(excluded_keys)
     return [entry for entry in entries if entry not in excluded]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["CheckpointReader", "SnapshotReader", "Store", "StoreLoader", "StoreState", "StoreView"]
 
-_HOMES = {
+_MODULE_BY_NAME = {
     "CheckpointReader": "checkpoint_reader",
     "SnapshotReader": "checkpoint_reader",
     "Store": "store",
@@ -30,6 +30,6 @@ _HOMES = {
 
 def __getattr__(name: str) -> Any:
     """Import a name on first use, because the workers need only the reader of checkpoints."""
-    if name in _HOMES:
-        return getattr(importlib.import_module(f"nodes.store.{_HOMES[name]}"), name)
+    if name in _MODULE_BY_NAME:
+        return getattr(importlib.import_module(f"nodes.store.{_MODULE_BY_NAME[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,16 +9,16 @@ from operator import itemgetter
 from pathlib import Path
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, translated
-from nodes.store.metadata import read_state
-from quiesce._native import next_segment
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, translate_rocksdb_error
+from nodes.store.metadata import read_state_and_definitions
 from quiesce.errors import DamagedStore
-from quiesce.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
-from quiesce.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
-from quiesce.system import SYSTEM
-from quiesce.unicode import upper_case
+from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Membership
+from quiesce_core._native import next_segment
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
+from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
 
 
 class SnapshotReader:
@@ -31,7 +31,7 @@ class SnapshotReader:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._state, self._databases = read_state(engine)
+        self._state, self._databases = read_state_and_definitions(engine)
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -67,10 +67,10 @@ class SnapshotReader:
         """Return whether a backup before that entry has found a node to differ from the majority."""
         return node_id in self._state.diverged.named_at
 
-    def tallies(self, database: Database) -> dict[int, RecordTally]:
-        """Return count and rolling checksum by record cluster, for a result of `databases`. No record is read."""
-        rows = self._engine.scan(META, *keys.checksums_range(database.id))
-        checksums = {keys.counters_of(key)[1]: checksum for key, checksum in rows}
+    def read_tallies(self, database: Database) -> dict[int, RecordTally]:
+        """Return count and rolling checksum by record cluster, for a result of `list_databases`. No record is read."""
+        rows = self._engine.scan(META, *keys.get_checksums_range(database.id))
+        checksums = {keys.parse_counters_key(key)[1]: checksum for key, checksum in rows}
         return {
             cluster.id: RecordTally(
                 cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM) if self.has_checksums else b""
@@ -78,73 +78,77 @@ class SnapshotReader:
             for cluster in database.clusters
         }
 
-    def databases(self) -> list[Database]:
+    def list_databases(self) -> list[Database]:
         """Return the databases in the order of their names, with their counters and their id allocation.
 
         The database `system` is not included: it describes the running cluster and is not part of a snapshot.
         """
-        found = []
+        databases = []
         for stored in sorted(self._databases, key=lambda database: database.name):
             if stored.name != SYSTEM:
                 message = Database()
                 message.CopyFrom(stored)
                 by_id = {cluster.id: cluster for cluster in message.clusters}
-                for key, value in self._engine.scan(META, *keys.counters_range(stored.id)):
-                    cluster_id = keys.counters_of(key)[1]
-                    next_position, records = keys.unpacked(keys.COUNTERS_VALUE, value)
+                for key, value in self._engine.scan(META, *keys.get_counters_range(stored.id)):
+                    cluster_id = keys.parse_counters_key(key)[1]
+                    next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
                     if cluster_id in by_id:
                         by_id[cluster_id].next_position, by_id[cluster_id].records = next_position, records
                     elif next_position:
                         message.allocation.dropped_clusters[cluster_id] = next_position
                 if next_ids := self._engine.get(META, keys.allocation_key(stored.id)):
                     allocation = message.allocation
-                    allocation.next_cluster, allocation.next_index = keys.unpacked(keys.ALLOCATION_VALUE, next_ids)
-                found.append(message)
-        return found
+                    allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
+                databases.append(message)
+        return databases
 
-    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
+    def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.
 
         This reads all records that are in a DICTIONARY index. `on_read` gets the number of bytes of each batch.
         """
         indexes = [
-            index for index in database.indexes if index.maintained and upper_case(index.type).startswith("DICTIONARY")
+            index
+            for index in database.indexes
+            if index.maintained and to_upper_case(index.type).startswith("DICTIONARY")
         ]
         if not indexes:
             return
         # These modules take as long to import as all others that a worker needs.
-        from nodes.store.index_entries import irregular_owners
-        from nodes.store.later_letters import corrections
+        from nodes.store.case_folding_repair import compute_index_corrections
+        from nodes.store.index_entries import find_irregular_key_owners
         from nodes.store.schema import DatabaseSchema
         from quiesce.indexing import plan_index
 
         schema, read = DatabaseSchema(database), self._engine.get
         for index in sorted(indexes, key=lambda index: index.id):
-            plan, clusters = plan_index(database.id, index), schema.class_clusters(index.class_name)
-            correct = partial(corrections, schema, plan, partial(read, RECORDS), partial(read, INDEXES))
-            owners = irregular_owners(self._engine, database.id, plan, clusters, on_read, correct)
+            plan, clusters = plan_index(database.id, index), schema.list_class_clusters(index.class_name)
+            find_corrections = partial(
+                compute_index_corrections, schema, plan, partial(read, RECORDS), partial(read, INDEXES)
+            )
+            owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read, find_corrections)
             # Each page of records has its own owner pages, so that a change leaves the others as they are.
             pages = (
                 page
-                for _, of_page in groupby(owners, itemgetter(0))
-                for page in encode_key_owners(owner for _, owner in of_page)
+                for _, page_owners in groupby(owners, itemgetter(0))
+                for page in encode_key_owners(owner for _, owner in page_owners)
             )
             yield from enumerate(pages, index.id << OWNER_PAGE_BITS)
 
-    def pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+    def iter_page_stamps(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         """Yield (record cluster, page number, stamp) of every page that was ever changed, in key order."""
-        for key, value in self._engine.scan(PAGES, *keys.database_range(database_id)):
+        for key, value in self._engine.scan(PAGES, *keys.get_database_range(database_id)):
             _, cluster, page = keys.RECORD.unpack(key)
             yield cluster, page, keys.STAMP.unpack(value)[0]
 
-    def occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the same as `pages` for every page that has records, even without a stamp. Its stamp is 0 then."""
-        begin, end = keys.database_range(database_id)
-        rows = self._engine.rows(RECORDS, end)
-        with self._engine.errors("reading"):
+    def iter_occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the same as `iter_page_stamps` for every page that has records, even without a stamp. Its stamp is 0 then."""
+        begin, end = keys.get_database_range(database_id)
+        rows = self._engine.open_iterator(RECORDS, end)
+        with self._engine.translate_errors("reading"):
             rows.seek(begin)
             while rows.valid():
-                _, cluster, position = keys.unpacked(keys.RECORD, rows.key())
+                _, cluster, position = keys.unpack_value(keys.RECORD, rows.key())
                 page = position >> keys.PAGE_SHIFT
                 stamp = self._engine.get(PAGES, keys.RECORD.pack(database_id, cluster, page))
                 yield cluster, page, int.from_bytes(stamp or b"")
@@ -152,10 +156,12 @@ class SnapshotReader:
             # The iterator also stops at a damaged block.
             rows.status()
 
-    def segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
+    def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records). Format: docs/formats/snapshot.md."""
-        begin, end = (keys.RECORD.pack(database_id, cluster, first << keys.PAGE_SHIFT) for first in (page, page + 1))
-        rows = self._engine.rows(RECORDS, end)
+        begin, end = (
+            keys.RECORD.pack(database_id, cluster, page_number << keys.PAGE_SHIFT) for page_number in (page, page + 1)
+        )
+        rows = self._engine.open_iterator(RECORDS, end)
         try:
             rows.seek(begin)
             while segment := next_segment(rows, end, SEGMENT_BYTES):
@@ -163,7 +169,7 @@ class SnapshotReader:
         except ValueError as error:
             raise DamagedStore(path="records", detail=error) from error
         except Exception as error:
-            raise translated(error, "reading", self._engine.directory) from error
+            raise translate_rocksdb_error(error, "reading", self._engine.directory) from error
 
 
 class CheckpointReader(SnapshotReader):
@@ -174,8 +180,8 @@ class CheckpointReader(SnapshotReader):
         DiskFailed: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, *, whole: bool = True) -> None:
-        super().__init__(Engine(directory, read_only=True, whole=whole))
+    def __init__(self, directory: Path, *, strict_wal: bool = True) -> None:
+        super().__init__(Engine(directory, read_only=True, strict_wal=strict_wal))
 
     def __enter__(self) -> CheckpointReader:
         return self

@@ -28,10 +28,10 @@ from rocksdict import (
     WriteOptions,
 )
 
-from nodes.store.rocksdb_files import check_manifest, manifest_of
-from quiesce.durable_files import remove_tree, sync_directory
-from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, DiskOutOfSpace, disk_failed
+from nodes.store.rocksdb_files import check_manifest, find_manifest
+from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, DiskOutOfSpace, build_disk_error
 from quiesce.limits import MEBIBYTE
+from quiesce_core.base.durable_files import remove_tree, sync_directory
 
 RECORDS = "records"
 INDEXES = "indexes"
@@ -46,7 +46,7 @@ MEMTABLE_BYTES = 32 * MEBIBYTE
 WAL_BYTES = 64 * MEBIBYTE
 _LINK_ATTEMPTS = 5
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
-_GROWING = ".first-"
+_WAL_LENGTH_INFIX = ".first-"
 
 Batch = WriteBatch
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
@@ -57,8 +57,9 @@ class Engine:
 
     Args:
         directory: the path. The directory is created if it does not exist.
-        read_only: change nothing in the store. Its directory may get RocksDB's configuration, and the end of `link`.
-        whole: the directory is a complete checkpoint, so every record in its WAL must be valid. Otherwise the WAL
+        read_only: change nothing in the store. Its directory may get RocksDB's configuration, and the end of
+            `create_unsynced_checkpoint`.
+        strict_wal: the directory is a complete checkpoint, so every record in its WAL must be valid. Otherwise the WAL
             is read up to the first invalid record, and the Raft log has the rest.
 
     Raises:
@@ -67,43 +68,43 @@ class Engine:
         DiskFailed: a disk operation failed, or the disk is full.
     """
 
-    def __init__(self, directory: Path, *, read_only: bool = False, whole: bool = False) -> None:
+    def __init__(self, directory: Path, *, read_only: bool = False, strict_wal: bool = False) -> None:
         self.directory = directory
         cache = Cache(CACHE_BYTES)
-        families = {name: _options(cache, memtable=name in (RECORDS, INDEXES)) for name in FAMILIES}
+        families = {name: _build_options(cache, large_memtable=name in (RECORDS, INDEXES)) for name in FAMILIES}
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
         if read_only:
-            _complete_wal(directory)
+            _replace_wal_link_with_copy(directory)
         check_manifest(directory)
-        options = _options(cache, memtable=False)
+        options = _build_options(cache, large_memtable=False)
         if read_only:
             # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
             options.set_max_file_opening_threads(1)
-        mode = DBRecoveryMode.absolute_consistency() if whole else DBRecoveryMode.point_in_time()
+        mode = DBRecoveryMode.absolute_consistency() if strict_wal else DBRecoveryMode.point_in_time()
         options.set_wal_recovery_mode(mode)
-        with self.errors("opening"):
+        with self.translate_errors("opening"):
             self._db = Rdict(str(directory), options, families, access)
             self._families = {name: self._db.get_column_family(name) for name in FAMILIES}
             self._handles = {name: self._db.get_column_family_handle(name) for name in FAMILIES}
 
     @contextlib.contextmanager
-    def errors(self, operation: str) -> Iterator[None]:
+    def translate_errors(self, operation: str) -> Iterator[None]:
         """Translate exceptions of RocksDB, which are plain Exceptions with a status text."""
         try:
             yield
         except Exception as error:
             if type(error) is not Exception:
                 raise
-            raise translated(error, operation, self.directory) from error
+            raise translate_rocksdb_error(error, operation, self.directory) from error
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the current value of a key, or None."""
         try:
             value: bytes | None = self._families[family].get(key)
         except Exception as error:
-            raise translated(error, "reading", self.directory) from error
+            raise translate_rocksdb_error(error, "reading", self.directory) from error
         return value
 
     def get_many(self, family: str, keys: list[bytes]) -> list[bytes | None]:
@@ -114,58 +115,58 @@ class Engine:
             # A list of keys returns a list, although the stub says otherwise.
             values: list[bytes | None] = self._families[family].get(keys)  # type: ignore[arg-type, assignment]
         except Exception as error:
-            raise translated(error, "reading", self.directory) from error
+            raise translate_rocksdb_error(error, "reading", self.directory) from error
         return values
 
     def scan(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the entries of a range as they were at the start of the scan."""
-        return scan(self.rows(family, end), begin, end, self.directory)
+        return scan_range(self.open_iterator(family, end), begin, end, self.directory)
 
-    def rows(self, family: str, end: bytes) -> RdictIter:
+    def open_iterator(self, family: str, end: bytes) -> RdictIter:
         """Return an iterator over the current entries before the key `end`."""
-        bound = ReadOptions()
-        bound.set_iterate_upper_bound(end)
-        return self._families[family].iter(bound)
+        read_options = ReadOptions()
+        read_options.set_iterate_upper_bound(end)
+        return self._families[family].iter(read_options)
 
-    def rows_back(self, family: str, end: bytes) -> RdictIter:
-        """Return the same iterator as `rows`, at the last entry."""
-        rows = self.rows(family, end)
-        with self.errors("reading"):
+    def open_iterator_at_end(self, family: str, end: bytes) -> RdictIter:
+        """Return the same iterator as `open_iterator`, at the last entry."""
+        rows = self.open_iterator(family, end)
+        with self.translate_errors("reading"):
             rows.seek_to_last()
         return rows
 
-    def snapshots(self) -> Mapping[str, Snapshot]:
-        """Return snapshots of the column families in which readers look up single keys, for `point`.
+    def create_snapshots(self) -> Mapping[str, Snapshot]:
+        """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
 
         They show the same state only if no write runs meanwhile.
         """
         return {RECORDS: self._families[RECORDS].snapshot(), INDEXES: self._families[INDEXES].snapshot()}
 
-    def iterators(self) -> dict[str, RdictIter]:
+    def open_scan_iterators(self) -> dict[str, RdictIter]:
         """Return one iterator over the current state of each column family that readers scan.
 
-        As with `snapshots`, no write may run meanwhile. Snapshot.iter cannot be used: in rocksdict 0.3.29 it shows the
-        newest state instead of the snapshot.
+        As with `create_snapshots`, no write may run meanwhile. Snapshot.iter cannot be used: in rocksdict 0.3.29 it
+        shows the newest state instead of the snapshot.
         """
         return {name: self._families[name].iter() for name in (RECORDS, INDEXES, META)}
 
-    def table_ranges(self, family: str) -> list[tuple[bytes, bytes]]:
+    def list_table_key_ranges(self, family: str) -> list[tuple[bytes, bytes]]:
         """Return the first and the last key of each table. Tables of other column families may be included."""
         return [(table["start_key"], table["end_key"]) for table in self._families[family].live_files()]
 
-    def estimated_keys(self, family: str) -> int:
+    def estimate_key_count(self, family: str) -> int:
         """Return the approximate number of entries in a column family."""
         return self._families[family].property_int_value("rocksdb.estimate-num-keys") or 0
 
-    def sequence(self) -> int:
+    def get_sequence_number(self) -> int:
         """Return RocksDB's sequence number of the last change. If it is unchanged, nothing was written."""
         return self._db.latest_sequence_number()
 
-    def new_batch(self) -> Batch:
+    def create_batch(self) -> Batch:
         """Return an empty batch."""
         return WriteBatch(raw_mode=True)
 
-    def target(self, batch: Batch, family: str) -> None:
+    def select_column_family(self, batch: Batch, family: str) -> None:
         """Select the column family for the next puts and deletes."""
         batch.set_default_column_family(self._handles[family])
 
@@ -193,27 +194,27 @@ class Engine:
         try:
             self._db.write(batch, options)
         except Exception as error:
-            raise translated(error, "writing", self.directory) from error
+            raise translate_rocksdb_error(error, "writing", self.directory) from error
 
     def sync(self) -> None:
         """Make everything written durable."""
-        with self.errors("fsync"):
+        with self.translate_errors("fsync"):
             self._db.flush_wal(True)
 
     def flush(self) -> None:
         """Write the memtables of all column families to files, durably."""
-        with self.errors("flushing"):
+        with self.translate_errors("flushing"):
             for rdict in self._families.values():
                 rdict.flush(True)
 
-    def checkpoint(self, directory: Path) -> None:
+    def create_checkpoint(self, directory: Path) -> None:
         """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
-        with self.errors("checkpoint"):
+        with self.translate_errors("checkpoint"):
             Checkpoint(self._db).create_checkpoint(str(directory))
             sync_directory(directory)
             sync_directory(directory.parent)
 
-    def link(self, directory: Path) -> None:
+    def create_unsynced_checkpoint(self, directory: Path) -> None:
         """Copy the store to `directory` within a few milliseconds. No write may run meanwhile.
 
         `directory` must not exist. The copy survives the end of this process, but a power failure may destroy it.
@@ -227,7 +228,7 @@ class Engine:
                     return
             remove_tree(directory)
         # For example, the file system may have no hard links.
-        self.checkpoint(directory)
+        self.create_checkpoint(directory)
 
     def _link_files(self, directory: Path) -> bool:
         """Copy the files. Return False if RocksDB may have deleted one of them before it was copied.
@@ -235,38 +236,42 @@ class Engine:
         RocksDB records in the MANIFEST that it no longer needs a file before it deletes it. So nothing is missing if
         the MANIFEST has not changed.
         """
-        manifest = manifest_of(self.directory)
+        manifest = find_manifest(self.directory)
         if manifest is None:
             return False
-        size = manifest.stat().st_size
+        manifest_bytes = manifest.stat().st_size
         directory.mkdir()
         names = [path.name for path in self.directory.iterdir()]
         # RocksDB still appends to the newest WAL. All other files are final.
-        newest = max((name for name in names if name.endswith(".log")), key=lambda name: (len(name), name), default="")
+        newest_wal = max(
+            (name for name in names if name.endswith(".log")), key=lambda name: (len(name), name), default=""
+        )
         for name in names:
             with contextlib.suppress(FileNotFoundError):
-                if name == newest:
-                    # A copy can take 30 ms. The reader makes it: see `_complete_wal`.
+                if name == newest_wal:
+                    # A copy can take 30 ms. The reader makes it: see `_replace_wal_link_with_copy`.
                     length = (self.directory / name).stat().st_size
-                    os.link(self.directory / name, directory / f"{name.removesuffix('.log')}{_GROWING}{length}.log")
+                    os.link(
+                        self.directory / name, directory / f"{name.removesuffix('.log')}{_WAL_LENGTH_INFIX}{length}.log"
+                    )
                 elif name in (manifest.name, "CURRENT", "rocksdict-config.json"):
                     shutil.copyfile(self.directory / name, directory / name)
                 elif name.endswith((".sst", ".log")):
                     os.link(self.directory / name, directory / name)
-        return manifest_of(self.directory) == manifest and manifest.stat().st_size == size
+        return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
 
-    def table_writer(self, path: Path) -> SstFileWriter:
+    def open_table_writer(self, path: Path) -> SstFileWriter:
         """Return a writer for a table file. Keys must be written in ascending order."""
-        with self.errors("writing"):
-            writer = SstFileWriter(_options(None, memtable=False))
+        with self.translate_errors("writing"):
+            writer = SstFileWriter(_build_options(None, large_memtable=False))
             writer.open(str(path))
         return writer
 
-    def ingest(self, family: str, paths: list[Path]) -> None:
+    def ingest_tables(self, family: str, paths: list[Path]) -> None:
         """Move table files into a column family."""
         options = IngestExternalFileOptions()
         options.set_move_files(True)
-        with self.errors("ingesting"):
+        with self.translate_errors("ingesting"):
             self._families[family].ingest_external_file([str(path) for path in paths], options)
 
     def close(self) -> None:
@@ -277,56 +282,56 @@ class Engine:
         del self._db
 
 
-def _complete_wal(directory: Path) -> None:
+def _replace_wal_link_with_copy(directory: Path) -> None:
     """Replace the link to a WAL by a copy of the part that belongs to the checkpoint. The store may have appended."""
-    for link in directory.glob(f"*{_GROWING}*.log"):
-        number, _, length = link.stem.partition(_GROWING)
-        part = directory / f"{number}.{os.getpid()}.part"
+    for link in directory.glob(f"*{_WAL_LENGTH_INFIX}*.log"):
+        number, _, length = link.stem.partition(_WAL_LENGTH_INFIX)
+        temporary_path = directory / f"{number}.{os.getpid()}.part"
         try:
-            with link.open("rb") as source, part.open("wb") as copy:
-                left = int(length)
-                while left and (read := source.read(min(left, MEBIBYTE))):
-                    left -= copy.write(read)
-            part.replace(directory / f"{number}.log")
+            with link.open("rb") as source, temporary_path.open("wb") as copy:
+                remaining_bytes = int(length)
+                while remaining_bytes and (chunk := source.read(min(remaining_bytes, MEBIBYTE))):
+                    remaining_bytes -= copy.write(chunk)
+            temporary_path.replace(directory / f"{number}.log")
             link.unlink()
         except OSError as error:
-            raise disk_failed("copy", link, error) from error
+            raise build_disk_error("copy", link, error) from error
 
 
-def scan(rows: RdictIter, begin: bytes, end: bytes, where: Path) -> Iterator[tuple[bytes, bytes]]:
+def scan_range(rows: RdictIter, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
     """Yield the entries of an iterator from `begin` up to, but not including, `end`.
 
     Raises:
         DamagedStore: a block does not match its checksum.
     """
     # Rdict.items() ends silently at a damaged block. Only RdictIter reports a status.
-    valid, key, value, following = rows.valid, rows.key, rows.value, rows.next
+    valid, key, value, advance = rows.valid, rows.key, rows.value, rows.next
     try:
         rows.seek(begin)
         while valid():
-            found = key()
-            if found >= end:
+            current_key = key()
+            if current_key >= end:
                 return
-            entry = found, value()
-            following()
+            entry = current_key, value()
+            advance()
             yield entry
         rows.status()
     except Exception as error:
-        raise translated(error, "reading", where) from error
+        raise translate_rocksdb_error(error, "reading", directory) from error
 
 
-def point(source: Snapshot, key: bytes, where: Path) -> bytes | None:
+def get_from_snapshot(snapshot: Snapshot, key: bytes, directory: Path) -> bytes | None:
     """Return the value of a key in a snapshot, or None."""
     try:
-        value: bytes = source[key]
+        value: bytes = snapshot[key]
     except Exception as error:
         if str(error) == "key not found":
             return None
-        raise translated(error, "reading", where) from error
+        raise translate_rocksdb_error(error, "reading", directory) from error
     return value
 
 
-def translated(error: Exception, operation: str, path: Path) -> Exception:
+def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exception:
     """Translate an exception of RocksDB, whose text starts with the kind of error.
 
     Return other exceptions unchanged.
@@ -337,18 +342,18 @@ def translated(error: Exception, operation: str, path: Path) -> Exception:
     if "lock hold by current process" in text or "While lock file" in text:
         return DirectoryInUse(path=path, lock=path / "LOCK")
     if text.startswith("IO error") and "No such file" not in text:
-        kind = DiskOutOfSpace if _NO_SPACE.search(text) else DiskFailed
-        return kind(operation=operation, path=path, detail=text)
+        error_type = DiskOutOfSpace if _NO_SPACE.search(text) else DiskFailed
+        return error_type(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)
 
 
-def _options(cache: Cache | None, *, memtable: bool) -> Options:
+def _build_options(cache: Cache | None, *, large_memtable: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     options.set_paranoid_checks(True)
     options.set_compression_type(DBCompressionType.lz4())
-    options.set_write_buffer_size(MEMTABLE_BYTES // 4 if memtable else 2 * MEBIBYTE)
+    options.set_write_buffer_size(MEMTABLE_BYTES // 4 if large_memtable else 2 * MEBIBYTE)
     options.set_max_write_buffer_number(3)
     options.set_db_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_total_wal_size(WAL_BYTES)

@@ -15,7 +15,7 @@ PAGE_SHIFT = 10
 
 MAX_VERSION = (1 << 31) - 1
 # The maximum version in an import. A record at MAX_VERSION could never be changed again.
-MAX_CHOSEN_VERSION = (1 << 30) - 1
+MAX_IMPORTED_VERSION = (1 << 30) - 1
 
 DATABASE = struct.Struct(">I")
 CLUSTER = struct.Struct(">IH")
@@ -83,52 +83,52 @@ outcome_key = partial(_OUTCOME.pack, OUTCOME_PREFIX)
 audit_key = partial(_AUDIT.pack, AUDIT_PREFIX)
 
 
-def counters_of(key: bytes) -> tuple[int, int]:
+def parse_counters_key(key: bytes) -> tuple[int, int]:
     """Return database and record cluster of a key from `counters_key` or `checksum_key`."""
     _, database, cluster = _COUNTERS.unpack(key)
     return database, cluster
 
 
-def session_of(key: bytes) -> int:
+def parse_session_key(key: bytes) -> int:
     """Return the session of a key from `session_key`."""
     return int(_SESSION.unpack(key)[1])
 
 
-def outcome_of(key: bytes) -> tuple[int, int]:
+def parse_outcome_key(key: bytes) -> tuple[int, int]:
     """Return session and sequence of a key from `outcome_key`."""
     _, session, sequence = _OUTCOME.unpack(key)
     return session, sequence
 
 
-def counters_range(database: int) -> tuple[bytes, bytes]:
+def get_counters_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the counters of all record clusters in a database."""
-    return COUNTERS_PREFIX + DATABASE.pack(database), after(COUNTERS_PREFIX + DATABASE.pack(database))
+    return COUNTERS_PREFIX + DATABASE.pack(database), get_prefix_end(COUNTERS_PREFIX + DATABASE.pack(database))
 
 
-def checksums_range(database: int) -> tuple[bytes, bytes]:
+def get_checksums_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the rolling checksums of all record clusters in a database."""
     prefix = CHECKSUM_PREFIX + DATABASE.pack(database)
-    return prefix, after(prefix)
+    return prefix, get_prefix_end(prefix)
 
 
-def database_range(database: int) -> tuple[bytes, bytes]:
+def get_database_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of a database in the column families for records, pages and indexes."""
-    return DATABASE.pack(database), after(DATABASE.pack(database))
+    return DATABASE.pack(database), get_prefix_end(DATABASE.pack(database))
 
 
-def cluster_range(database: int, cluster: int) -> tuple[bytes, bytes]:
+def get_cluster_range(database: int, cluster: int) -> tuple[bytes, bytes]:
     """Return the key range of a record cluster in the column families for records and pages."""
     prefix = CLUSTER.pack(database, cluster)
-    return prefix, after(prefix)
+    return prefix, get_prefix_end(prefix)
 
 
-def index_range(database: int, index: int) -> tuple[bytes, bytes]:
+def get_index_range(database: int, index: int) -> tuple[bytes, bytes]:
     """Return the key range of an index in the column family for indexes."""
     prefix = INDEX.pack(database, index)
-    return prefix, after(prefix)
+    return prefix, get_prefix_end(prefix)
 
 
-def after(prefix: bytes) -> bytes:
+def get_prefix_end(prefix: bytes) -> bytes:
     """Return the lowest key that is greater than all keys with `prefix`."""
     stripped = prefix.rstrip(b"\xff")
     if not stripped:
@@ -137,18 +137,18 @@ def after(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes((stripped[-1] + 1,))
 
 
-def unpacked(form: struct.Struct, value: bytes) -> tuple[int, ...]:
+def unpack_value(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
     """Return the numbers in a stored value.
 
     Raises:
         DamagedStore: the value has the wrong length. A struct.error would count as a bug in the current command.
     """
-    if len(value) != form.size:
-        raise DamagedStore(path="meta", detail=f"a value of {len(value)} bytes should have {form.size}")
-    return form.unpack(value)
+    if len(value) != layout.size:
+        raise DamagedStore(path="meta", detail=f"a value of {len(value)} bytes should have {layout.size}")
+    return layout.unpack(value)
 
 
-def rid_text(cluster: int, position: int) -> str:
+def format_rid(cluster: int, position: int) -> str:
     """Return a record id in OrientDB's notation."""
     return f"#{cluster}:{position}"
 

@@ -14,15 +14,15 @@ from msgspec.structs import replace
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
-from nodes.store.index_entries import fill
-from nodes.store.metadata import STORE_FORMAT, encoded_database
+from nodes.store.index_entries import fill_new_index
+from nodes.store.metadata import STORE_FORMAT, encode_database
 from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
-from quiesce import durable_files
 from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
-from quiesce.snapshot.pages import KeyOwner, allocation_of
 from quiesce.v1.database_pb2 import Database, IndexDefinition
+from quiesce_core.base import durable_files
+from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
 
 # After this many bytes, a new table file is started.
 TABLE_BYTES = 64 << 20
@@ -55,8 +55,8 @@ class StoreLoader:
         self._engine = self._store.engine
         # What a `CheckpointReader` can open after `finish`.
         self.directory = self._engine.directory
-        self._tables = directory / "store-loading"
-        self._tables.mkdir()
+        self._table_directory = directory / "store-loading"
+        self._table_directory.mkdir()
         self._databases: dict[int, DatabaseSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
@@ -64,7 +64,7 @@ class StoreLoader:
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
         self._pages: set[bytes] = set()
-        self._table = 0
+        self._table_number = 0
 
     def add_database(self, database: Database) -> int:
         """Add a database with its schema. Return its id, which does not change.
@@ -76,7 +76,7 @@ class StoreLoader:
             raise InvalidRequest(detail=f"database `{database.name}` has the invalid id {database.id}")
         message = Database()
         message.CopyFrom(database)
-        allocation = allocation_of(database)
+        allocation = get_id_allocation(database)
         message.ClearField("allocation")
         self._allocations[message.id] = keys.ALLOCATION_VALUE.pack(allocation.next_cluster, allocation.next_index)
         for cluster_id, next_position in allocation.dropped_clusters.items():
@@ -98,15 +98,15 @@ class StoreLoader:
             UnknownRecordCluster: the database has no such record cluster.
             DamagedStore: the records are not in order.
         """
-        self._databases[database_id].cluster(cluster)
+        self._databases[database_id].get_cluster(cluster)
         tables: list[Path] = []
         writer = None
         loaded = position = 0
         for records in parts:
             if writer is None:
-                tables.append(self._next_table())
-                writer = self._engine.table_writer(tables[-1])
-            with self._engine.errors("writing"):
+                tables.append(self._allocate_table_path())
+                writer = self._engine.open_table_writer(tables[-1])
+            with self._engine.translate_errors("writing"):
                 for key, value in records:
                     writer[key] = value
                 loaded += len(records)
@@ -115,47 +115,50 @@ class StoreLoader:
                 if writer.file_size() >= TABLE_BYTES:
                     writer.finish()
                     writer = None
-        with self._engine.errors("writing"):
+        with self._engine.translate_errors("writing"):
             if writer is not None:
                 writer.finish()
         if tables:
-            self._engine.ingest(RECORDS, tables)
-            following, count = self._counters[database_id, cluster]
-            self._counters[database_id, cluster] = (max(following, position + 1), count + loaded)
+            self._engine.ingest_tables(RECORDS, tables)
+            next_position, count = self._counters[database_id, cluster]
+            self._counters[database_id, cluster] = (max(next_position, position + 1), count + loaded)
         return loaded
 
     def finish(
         self,
         index: int,
         term: int,
-        progress: Callable[[int], None] = lambda _: None,
-        owners: Callable[[int, int], Iterable[list[KeyOwner]]] = lambda _database, _index: (),
+        on_progress: Callable[[int], None] = lambda _: None,
+        get_owner_pages: Callable[[int, int], Iterable[list[KeyOwner]]] = lambda _database, _index: (),
     ) -> int:
         """Build the indexes, make everything durable at a log position, and close. Return the number of index entries.
 
-        `progress` gets the number of entries so far. `owners` returns the owner pages of a database id and an index id.
+        `on_progress` gets the number of entries so far. `get_owner_pages` returns the owner pages of a database id and
+        an index id.
 
         Raises:
             UnfitIndex: the records do not fit an index.
         """
-        entries = 0
+        entry_count = 0
 
-        def written(count: int) -> None:
-            nonlocal entries
-            entries += count
-            progress(entries)
+        def count_written_entries(count: int) -> None:
+            nonlocal entry_count
+            entry_count += count
+            on_progress(entry_count)
 
         for database_id, schema in sorted(self._databases.items()):
             for definition in sorted(schema.message.indexes, key=lambda definition: definition.id):
                 if definition.maintained:
-                    self._build_index(schema, definition, owners(database_id, definition.id), written)
-        self._load_pages(index)
+                    self._build_index(
+                        schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
+                    )
+        self._write_page_stamps(index)
         self._engine.flush()
-        batch = self._engine.new_batch()
-        self._engine.target(batch, SCHEMA)
+        batch = self._engine.create_batch()
+        self._engine.select_column_family(batch, SCHEMA)
         for database_id, schema in sorted(self._databases.items()):
-            batch[keys.DATABASE.pack(database_id)] = encoded_database(schema.message)
-        self._engine.target(batch, META)
+            batch[keys.DATABASE.pack(database_id)] = encode_database(schema.message)
+        self._engine.select_column_family(batch, META)
         for (database_id, cluster), counter in sorted(self._counters.items()):
             if any(counter):
                 batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
@@ -167,20 +170,20 @@ class StoreLoader:
         batch[keys.FORMAT] = STORE_FORMAT
         self._store.commit(batch, replace(self._store.state, applied=(index, term)))
         self._engine.flush()
-        durable_files.remove_tree(self._tables)
+        durable_files.remove_tree(self._table_directory)
         self._store.close()
-        return entries
+        return entry_count
 
     def _build_index(
         self,
         schema: DatabaseSchema,
         definition: IndexDefinition,
         owner_pages: Iterable[list[KeyOwner]],
-        written: Callable[[int], None],
+        on_written: Callable[[int], None],
     ) -> None:
-        plan, clusters = plan_index(schema.id, definition), schema.class_clusters(definition.class_name)
+        plan, clusters = plan_index(schema.id, definition), schema.list_class_clusters(definition.class_name)
         try:
-            fill(self._engine, schema.id, plan, clusters, wal=False, written=written)
+            fill_new_index(self._engine, schema.id, plan, clusters, wal=False, on_written=on_written)
         except DuplicateKey as error:
             detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
             raise UnfitIndex(schema.name, definition.name, detail) from None
@@ -189,23 +192,23 @@ class StoreLoader:
             raise UnfitIndex(schema.name, definition.name, detail) from None
         for owners in owner_pages:
             entries = {plan.prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
-            batch = self._engine.new_batch()
+            batch = self._engine.create_batch()
             self._engine.add_changes(batch, {INDEXES: entries})
             self._engine.write(batch, wal=False)
-            written(0)
+            on_written(0)
 
-    def _load_pages(self, index: int) -> None:
-        stamp = keys.STAMP.pack(index)
+    def _write_page_stamps(self, log_index: int) -> None:
+        stamp = keys.STAMP.pack(log_index)
         if not self._pages:
             return
-        table = self._next_table()
-        writer = self._engine.table_writer(table)
-        with self._engine.errors("writing"):
+        table = self._allocate_table_path()
+        writer = self._engine.open_table_writer(table)
+        with self._engine.translate_errors("writing"):
             for key in sorted(self._pages):
                 writer[key] = stamp
             writer.finish()
-        self._engine.ingest(PAGES, [table])
+        self._engine.ingest_tables(PAGES, [table])
 
-    def _next_table(self) -> Path:
-        self._table += 1
-        return self._tables / f"{self._table}.sst"
+    def _allocate_table_path(self) -> Path:
+        self._table_number += 1
+        return self._table_directory / f"{self._table_number}.sst"

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from nodes.levels import FIRST_LEVEL, check_supported
+from nodes.levels import FIRST_LEVEL, check_level_supported
 from nodes.store import keys
 from nodes.store.engine import META, RECORDS, SCHEMA, Engine
-from nodes.store.keys import after
+from nodes.store.keys import get_prefix_end
 from quiesce.errors import DamagedStore
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
@@ -36,7 +36,7 @@ class StoreState(Struct, frozen=True):
     # Index and term of the last log entry that is completely applied.
     applied: tuple[int, int] = (0, 0)
     # The number of commands of the next entry that are applied too.
-    commands_done: int = 0
+    commands_applied: int = 0
     log_time_ms: int = 0
     lease: ReplicaLease | None = None
     # None until the cluster has replicated a membership. Until then, the members from the start of the node are used.
@@ -70,34 +70,39 @@ def load_state(engine: Engine) -> StoreState:
     # The workers of backups do without the schema, whose modules take as long to import as all that they need.
     from nodes.store.schema import DatabaseSchema
 
-    state, databases = read_state(engine)
-    return replace(state, databases=MappingProxyType({one.name: DatabaseSchema(one) for one in databases}))
+    state, databases = read_state_and_definitions(engine)
+    return replace(
+        state, databases=MappingProxyType({database.name: DatabaseSchema(database) for database in databases})
+    )
 
 
-def read_state(engine: Engine) -> tuple[StoreState, list[Database]]:
+def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Database]]:
     """Read the state of a store without its databases, and their definitions. Raises the errors of `load_state`."""
-    found = engine.get(META, keys.FORMAT)
-    if found is None:
-        if any(True for family in (RECORDS, META) for _ in engine.scan(family, b"", after(b""))):
+    stored_format = engine.get(META, keys.FORMAT)
+    if stored_format is None:
+        if any(True for family in (RECORDS, META) for _ in engine.scan(family, b"", get_prefix_end(b""))):
             raise DamagedStore(path=engine.directory, detail="a restore into it was not finished")
         return StoreState(), []
-    encoded = engine.get(META, keys.LEVEL)
-    level = ClusterLevel.FromString(encoded) if encoded else StoreState().level
+    encoded_level = engine.get(META, keys.LEVEL)
+    level = ClusterLevel.FromString(encoded_level) if encoded_level else StoreState().level
     # This comes first: in a newer store, everything else may have another format.
-    check_supported(level)
-    if found not in (STORE_FORMAT, _FORMAT_WITH_LEVEL):
-        raise DamagedStore(path=engine.directory, detail=f"its format {found.hex()} is not known to this version")
+    check_level_supported(level)
+    if stored_format not in (STORE_FORMAT, _FORMAT_WITH_LEVEL):
+        raise DamagedStore(
+            path=engine.directory, detail=f"its format {stored_format.hex()} is not known to this version"
+        )
     try:
-        index, term, done = keys.APPLIED_VALUE.unpack(engine.get(META, keys.APPLIED) or bytes(20))
+        index, term, commands_applied = keys.APPLIED_VALUE.unpack(engine.get(META, keys.APPLIED) or bytes(20))
         lease = engine.get(META, keys.LEASE)
         membership = engine.get(META, keys.MEMBERSHIP)
-        databases = [Database.FromString(value) for _, value in engine.scan(SCHEMA, b"", after(b""))]
+        databases = [Database.FromString(value) for _, value in engine.scan(SCHEMA, b"", get_prefix_end(b""))]
         accounts = [
-            Account.FromString(value) for _, value in engine.scan(META, keys.ACCOUNT_PREFIX, after(keys.ACCOUNT_PREFIX))
+            Account.FromString(value)
+            for _, value in engine.scan(META, keys.ACCOUNT_PREFIX, get_prefix_end(keys.ACCOUNT_PREFIX))
         ]
         state = StoreState(
             applied=(index, term),
-            commands_done=done,
+            commands_applied=commands_applied,
             log_time_ms=int.from_bytes(engine.get(META, keys.CLOCK) or b"", "big"),
             lease=ReplicaLease.FromString(lease) if lease else None,
             membership=Membership.FromString(membership) if membership else None,
@@ -113,11 +118,11 @@ def read_state(engine: Engine) -> tuple[StoreState, list[Database]]:
     return state, databases
 
 
-def store_format(state: StoreState) -> bytes:
+def get_store_format(state: StoreState) -> bytes:
     """Return the value of the key `format`."""
     return _FORMAT_WITH_LEVEL if state.level.version else STORE_FORMAT
 
 
-def encoded_database(message: Database) -> bytes:
+def encode_database(message: Database) -> bytes:
     """Return the value of a database in the schema column family. It has the same bytes on every replica."""
     return message.SerializeToString(deterministic=True)

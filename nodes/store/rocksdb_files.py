@@ -15,16 +15,16 @@ from pathlib import Path
 
 import google_crc32c
 
-from quiesce.errors import DamagedStore, disk_failed
+from quiesce.errors import DamagedStore, build_disk_error
 
-_BLOCK = 32_768
+_BLOCK_BYTES = 32_768
 # Masked CRC-32C of type and data, length of the data, type.
 _HEADER = struct.Struct("<IHB")
 # Recyclable record types have the log's number in their header. This store does not recycle logs.
 _MAX_TYPE = 11
 _MASK_DELTA = 0xA282EAD8
 _CURRENT = "CURRENT"
-_NAME = re.compile(rb"(MANIFEST-[0-9]{6,20})\n")
+_MANIFEST_NAME = re.compile(rb"(MANIFEST-[0-9]{6,20})\n")
 
 
 def check_manifest(directory: Path) -> LogEnd | None:
@@ -35,19 +35,19 @@ def check_manifest(directory: Path) -> LogEnd | None:
             on it.
         DiskFailed: a disk operation failed.
     """
-    manifest = manifest_of(directory)
+    manifest = find_manifest(directory)
     if manifest is None:
         return None
     try:
-        end = read_log(manifest.read_bytes())
+        end = validate_log(manifest.read_bytes())
     except OSError as error:
-        raise disk_failed("read", manifest, error) from error
+        raise build_disk_error("read", manifest, error) from error
     if end.damage is not None:
-        raise DamagedStore(path=manifest, detail=f"at byte {end.at}: {end.damage}")
+        raise DamagedStore(path=manifest, detail=f"at byte {end.offset}: {end.damage}")
     return end
 
 
-def manifest_of(directory: Path) -> Path | None:
+def find_manifest(directory: Path) -> Path | None:
     """Return the path of the MANIFEST in use, or None if the directory was never written.
 
     Raises:
@@ -55,50 +55,50 @@ def manifest_of(directory: Path) -> Path | None:
         DiskFailed: a disk operation failed.
     """
     try:
-        found = (directory / _CURRENT).read_bytes()
+        content = (directory / _CURRENT).read_bytes()
     except FileNotFoundError:
         if any(directory.glob("*.sst")):
             # RocksDB would create an empty store here.
             raise DamagedStore(path=directory, detail=f"{_CURRENT} is missing") from None
         return None
     except OSError as error:
-        raise disk_failed("read", directory / _CURRENT, error) from error
-    match = _NAME.fullmatch(found)
+        raise build_disk_error("read", directory / _CURRENT, error) from error
+    match = _MANIFEST_NAME.fullmatch(content)
     if match is None:
-        raise DamagedStore(path=directory / _CURRENT, detail=f"it names {found[:40]!r}")
+        raise DamagedStore(path=directory / _CURRENT, detail=f"it names {content[:40]!r}")
     manifest = directory / match[1].decode()
     if not manifest.exists():
         raise DamagedStore(path=directory / _CURRENT, detail=f"it names {manifest.name}, which does not exist")
     return manifest
 
 
-def read_log(data: bytes) -> LogEnd:
+def validate_log(data: bytes) -> LogEnd:
     """Check every record of a log file."""
-    at = records = 0
-    while at < len(data):
-        left = _BLOCK - at % _BLOCK
-        if left < _HEADER.size:
+    offset = records = 0
+    while offset < len(data):
+        block_remainder = _BLOCK_BYTES - offset % _BLOCK_BYTES
+        if block_remainder < _HEADER.size:
             # A header never spans two blocks.
-            if any(data[at : at + left]):
-                return LogEnd(records, at, "the zeros at the end of a block are none")
-            at = min(at + left, len(data))
+            if any(data[offset : offset + block_remainder]):
+                return LogEnd(records, offset, "the zeros at the end of a block are none")
+            offset = min(offset + block_remainder, len(data))
             continue
-        if at + _HEADER.size > len(data):
-            return LogEnd(records, at)
-        crc, length, kind = _HEADER.unpack_from(data, at)
-        end = at + _HEADER.size + length
-        if kind <= _MAX_TYPE and length <= left - _HEADER.size and end <= len(data):
-            if masked_crc32c(data[at + 6 : end]) == crc:
-                records, at = records + 1, end
+        if offset + _HEADER.size > len(data):
+            return LogEnd(records, offset)
+        crc, length, record_type = _HEADER.unpack_from(data, offset)
+        end = offset + _HEADER.size + length
+        if record_type <= _MAX_TYPE and length <= block_remainder - _HEADER.size and end <= len(data):
+            if compute_masked_crc32c(data[offset + 6 : end]) == crc:
+                records, offset = records + 1, end
                 continue
-            if not any(data[at:]):
+            if not any(data[offset:]):
                 # Space that was reserved and never used.
-                return LogEnd(records, at)
-        return LogEnd(records, at, _damage(data, at, crc, end))
-    return LogEnd(records, at)
+                return LogEnd(records, offset)
+        return LogEnd(records, offset, _diagnose_invalid_record(data, offset, crc, end))
+    return LogEnd(records, offset)
 
 
-def masked_crc32c(data: bytes) -> int:
+def compute_masked_crc32c(data: bytes) -> int:
     """Return the CRC-32C of `data` as RocksDB stores it."""
     crc: int = google_crc32c.value(data)
     return ((crc >> 15 | crc << 17) + _MASK_DELTA) & 0xFFFFFFFF
@@ -106,36 +106,41 @@ def masked_crc32c(data: bytes) -> int:
 
 @dataclass(frozen=True, slots=True)
 class LogEnd:
-    """The valid part of a log file: `records` records, which end at byte `at`.
+    """The valid part of a log file: `records` records, which end at byte `offset`.
 
     `damage` describes an error at that byte.
 
-    If there is no damage and `at` is before the end of the file, a crash has cut off the rest.
+    If there is no damage and `offset` is before the end of the file, a crash has cut off the rest.
     """
 
     records: int
-    at: int
+    offset: int
     damage: str | None = None
 
 
-def _damage(data: bytes, at: int, crc: int, end: int) -> str | None:
-    """Return the error in the record at `at`, or None if it is the last record and a crash cut it short."""
-    if (following := _following(data, at + 1)) is not None:
-        return f"the record is not valid, and another follows it at byte {following}"
+def _diagnose_invalid_record(data: bytes, offset: int, crc: int, end: int) -> str | None:
+    """Return the error in the record at `offset`, or None if it is the last record and a crash cut it short."""
+    if (next_offset := _find_next_valid_record(data, offset + 1)) is not None:
+        return f"the record is not valid, and another follows it at byte {next_offset}"
     if end <= len(data):
         return "the record's checksum is wrong"
-    if masked_crc32c(data[at + 6 :]) == crc:
+    if compute_masked_crc32c(data[offset + 6 :]) == crc:
         return "the length of the record is wrong, and all of its data is there"
     return None
 
 
-def _following(data: bytes, begin: int) -> int | None:
+def _find_next_valid_record(data: bytes, begin: int) -> int | None:
     """Return the offset of the next valid record, or None."""
-    for at in range(begin, len(data) - _HEADER.size):
-        crc, length, kind = _HEADER.unpack_from(data, at)
-        end = at + _HEADER.size + length
-        fits = 0 < kind <= _MAX_TYPE and length > 0 and end <= len(data) and at % _BLOCK + end - at <= _BLOCK
+    for offset in range(begin, len(data) - _HEADER.size):
+        crc, length, record_type = _HEADER.unpack_from(data, offset)
+        end = offset + _HEADER.size + length
+        fits = (
+            0 < record_type <= _MAX_TYPE
+            and length > 0
+            and end <= len(data)
+            and offset % _BLOCK_BYTES + end - offset <= _BLOCK_BYTES
+        )
         # Few other bytes pass the first check, so the checksum is rarely computed.
-        if fits and masked_crc32c(data[at + 6 : end]) == crc:
-            return at
+        if fits and compute_masked_crc32c(data[offset + 6 : end]) == crc:
+            return offset
     return None

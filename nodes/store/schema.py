@@ -1,6 +1,7 @@
 """The schema of a database, decoded for reads and writes.
 
-It is immutable: a change creates a new one (see quiesce.schema_changes). The names of classes are not case-sensitive.
+It is immutable: a change creates a new one (see quiesce_core.schema.changes). The names of classes are not
+case-sensitive.
 """
 
 from __future__ import annotations
@@ -8,14 +9,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quiesce.constraints import Constraint, compile_constraints
 from quiesce.errors import EngineCluster, UnknownClass, UnknownIndex, UnknownRecordCluster
-from quiesce.indexing import IndexPlan, check_usable, is_updated, plan_index
-from quiesce.records.body import Reader, reader
+from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
+from quiesce.records.body import FieldReader, make_field_reader
 from quiesce.records.types import ENGINE_CLUSTERS
-from quiesce.schema_changes import definition_size
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, IndexField, RecordCluster
+from quiesce_core.schema.changes import measure_definition_bytes
+from quiesce_core.schema.constraints import Constraint, compile_constraints
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
 
@@ -31,9 +32,9 @@ class ClassPlan:
     indexes: tuple[IndexPlan, ...]
     constraints: tuple[Constraint, ...]
     # Reads the fields that indexes and constraints need. None: they need no fields.
-    read: Reader | None
-    # The place of each field in the result of `read`.
-    places: dict[str, int] = field(default_factory=dict)
+    read_fields: FieldReader | None
+    # The place of each field in the result of `read_fields`.
+    field_positions: dict[str, int] = field(default_factory=dict)
 
 
 class DatabaseSchema:
@@ -52,12 +53,12 @@ class DatabaseSchema:
     @cached_property
     def size(self) -> int:
         """The size of the definition in bytes, including its regular expressions."""
-        return definition_size(self.message)
+        return measure_definition_bytes(self.message)
 
     @cached_property
     def classes(self) -> dict[str, ClassDefinition]:
         """Classes by lower-case name."""
-        return {lower_case(definition.name): definition for definition in self.message.classes}
+        return {to_lower_case(definition.name): definition for definition in self.message.classes}
 
     @cached_property
     def owners(self) -> dict[int, ClassDefinition]:
@@ -67,7 +68,9 @@ class DatabaseSchema:
     @cached_property
     def engine_clusters(self) -> frozenset[int]:
         """The record clusters that OrientDB's engine uses. No export or import includes their records."""
-        return frozenset(one.id for one in self.message.clusters if lower_case(one.name) in ENGINE_CLUSTERS)
+        return frozenset(
+            cluster.id for cluster in self.message.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
+        )
 
     @cached_property
     def indexes(self) -> dict[str, IndexDefinition]:
@@ -75,102 +78,114 @@ class DatabaseSchema:
         return {definition.name: definition for definition in self.message.indexes}
 
     @cached_property
-    def builds(self) -> list[IndexDefinition]:
+    def building_indexes(self) -> list[IndexDefinition]:
         """The indexes that are being built."""
-        return [index for index in self.message.indexes if is_updated(index) and not index.maintained]
+        return [index for index in self.message.indexes if is_updated_by_writes(index) and not index.maintained]
 
     @cached_property
     def ci_indexes(self) -> list[IndexPlan]:
         """The indexes that writes update, and that have a field with the collate `ci`."""
-        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated(index))
+        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))
         return [plan for plan in plans if plan.ignores_case]
 
     @cached_property
-    def list_fields(self) -> int:
+    def max_multivalue_fields(self) -> int:
         """The most fields of one index that have a key for each item of a list or map."""
         return max(
-            (sum(one.by > IndexField.BY_VALUE for one in index.fields) for index in self.message.indexes), default=0
+            (
+                sum(index_field.by > IndexField.BY_VALUE for index_field in index.fields)
+                for index in self.message.indexes
+            ),
+            default=0,
         )
 
     @cached_property
     def subclasses(self) -> dict[str, list[str]]:
         """Direct sub-classes by the name of the super-class, all in lower case."""
-        below: dict[str, list[str]] = {}
+        subclasses: dict[str, list[str]] = {}
         for definition in self.message.classes:
             for parent in definition.super_classes:
-                below.setdefault(lower_case(parent), []).append(lower_case(definition.name))
-        return below
+                subclasses.setdefault(to_lower_case(parent), []).append(to_lower_case(definition.name))
+        return subclasses
 
-    def definition(self, class_name: str) -> ClassDefinition:
+    def get_class(self, class_name: str) -> ClassDefinition:
         """Return the definition of a class.
 
         Raises:
             UnknownClass: there is no class with that name.
         """
-        found = self.classes.get(lower_case(class_name))
-        if found is None:
+        definition = self.classes.get(to_lower_case(class_name))
+        if definition is None:
             raise UnknownClass(class_name=class_name, database=self.name)
-        return found
+        return definition
 
-    def lineage(self, class_name: str) -> list[ClassDefinition]:
+    def list_class_with_ancestors(self, class_name: str) -> list[ClassDefinition]:
         """Return a class and all its super-classes, the nearest first, without duplicates.
 
         Raises:
             UnknownClass: one of them does not exist.
         """
-        found: dict[str, ClassDefinition] = {}
-        level = [class_name]
-        while level:
-            following: list[str] = []
-            for name in level:
-                definition = self.definition(name)
-                if definition.name not in found:
-                    found[definition.name] = definition
-                    following.extend(definition.super_classes)
-            level = following
-        return list(found.values())
+        definitions: dict[str, ClassDefinition] = {}
+        frontier = [class_name]
+        while frontier:
+            next_frontier: list[str] = []
+            for name in frontier:
+                definition = self.get_class(name)
+                if definition.name not in definitions:
+                    definitions[definition.name] = definition
+                    next_frontier.extend(definition.super_classes)
+            frontier = next_frontier
+        return list(definitions.values())
 
-    def family(self, class_name: str) -> set[str]:
+    def collect_class_with_descendants(self, class_name: str) -> set[str]:
         """Return the lower-case names of a class and all its sub-classes.
 
         Raises:
             UnknownClass: there is no class with that name.
         """
-        found: set[str] = set()
-        level = [lower_case(self.definition(class_name).name)]
-        while level:
-            found.update(level)
-            level = [below for name in level for below in self.subclasses.get(name, ()) if below not in found]
-        return found
+        names: set[str] = set()
+        frontier = [to_lower_case(self.get_class(class_name).name)]
+        while frontier:
+            names.update(frontier)
+            frontier = [
+                subclass for name in frontier for subclass in self.subclasses.get(name, ()) if subclass not in names
+            ]
+        return names
 
-    def class_clusters(self, class_name: str) -> list[int]:
+    def list_class_clusters(self, class_name: str) -> list[int]:
         """Return the ids of the record clusters of a class and its sub-classes, in ascending order.
 
         Raises:
             UnknownClass: there is no class with that name.
         """
-        return sorted({cluster for name in self.family(class_name) for cluster in self.classes[name].cluster_ids})
+        return sorted(
+            {
+                cluster
+                for name in self.collect_class_with_descendants(class_name)
+                for cluster in self.classes[name].cluster_ids
+            }
+        )
 
-    def cluster(self, cluster: int) -> RecordCluster:
+    def get_cluster(self, cluster: int) -> RecordCluster:
         """Return a record cluster.
 
         Raises:
             UnknownRecordCluster: there is no record cluster with that id.
         """
-        found = self.clusters.get(cluster)
-        if found is None:
+        record_cluster = self.clusters.get(cluster)
+        if record_cluster is None:
             raise UnknownRecordCluster(cluster=cluster, database=self.name)
-        return found
+        return record_cluster
 
-    def filling(self, cluster: int) -> bool:
+    def is_cluster_importing(self, cluster: int) -> bool:
         """Whether an import is filling a record cluster.
 
         The records keep their positions and versions, and readers do not see them yet.
         """
-        found = self.clusters.get(cluster)
-        return self.importing or (found is not None and found.importing)
+        record_cluster = self.clusters.get(cluster)
+        return self.importing or (record_cluster is not None and record_cluster.importing)
 
-    def check_exported(self, cluster: int) -> None:
+    def check_cluster_exportable(self, cluster: int) -> None:
         """Check that exports and imports include the records of a record cluster.
 
         Raises:
@@ -179,7 +194,7 @@ class DatabaseSchema:
         if cluster in self.engine_clusters:
             raise EngineCluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
 
-    def index(self, name: str) -> IndexDefinition:
+    def get_queryable_index(self, name: str) -> IndexDefinition:
         """Return an index that can be queried.
 
         Raises:
@@ -187,13 +202,13 @@ class DatabaseSchema:
             IndexNotBuilt: the index is being built, or its build has failed.
             IndexNotMaintained: only the definition of the index is kept.
         """
-        found = self.indexes.get(name)
-        if found is None:
+        definition = self.indexes.get(name)
+        if definition is None:
             raise UnknownIndex(index=name, database=self.name)
-        check_usable(found)
-        return found
+        check_usable(definition)
+        return definition
 
-    def plan(self, class_name: str) -> ClassPlan:
+    def get_class_plan(self, class_name: str) -> ClassPlan:
         """Return the plan for writes into a class. Plans are cached.
 
         Raises:
@@ -202,13 +217,13 @@ class DatabaseSchema:
         plan = self.plans.get(class_name)
         if plan is None:
             # Cache only the declared spelling of the name, because requests may use many others.
-            name = self.definition(class_name).name
+            name = self.get_class(class_name).name
             plan = self.plans.get(name)
             if plan is None:
-                plan = self.plans[name] = self._make_plan(self.lineage(name))
+                plan = self.plans[name] = self._build_class_plan(self.list_class_with_ancestors(name))
         return plan
 
-    def cluster_plan(self, cluster: int) -> ClassPlan | None:
+    def get_cluster_plan(self, cluster: int) -> ClassPlan | None:
         """Return the plan for writes into a record cluster, or None if no class owns it.
 
         The record cluster alone determines the indexes of a record, and whether a scan of a class finds it.
@@ -219,22 +234,24 @@ class DatabaseSchema:
         try:
             return self._cluster_plans[cluster]
         except KeyError:
-            self.cluster(cluster)
+            self.get_cluster(cluster)
             owner = self.owners.get(cluster)
-            plan = self._cluster_plans[cluster] = None if owner is None else self.plan(owner.name)
+            plan = self._cluster_plans[cluster] = None if owner is None else self.get_class_plan(owner.name)
             return plan
 
-    def _make_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
+    def _build_class_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
         definition = lineage[0]
-        names = {lower_case(ancestor.name) for ancestor in lineage}
+        names = {to_lower_case(ancestor.name) for ancestor in lineage}
         indexes = tuple(
             plan_index(self.id, index)
             for index in sorted(self.message.indexes, key=lambda index: index.id)
-            if is_updated(index) and lower_case(index.class_name) in names
+            if is_updated_by_writes(index) and to_lower_case(index.class_name) in names
         )
         constraints = () if self.importing else compile_constraints(lineage)
-        wanted = [name for index in indexes for name in index.names] + [check.name for check in constraints]
-        places = {name: place for place, name in enumerate(dict.fromkeys(wanted))}
+        field_names = [name for index in indexes for name in index.names] + [
+            constraint.name for constraint in constraints
+        ]
+        field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
         return ClassPlan(
             name=definition.name,
             abstract=definition.abstract,
@@ -242,6 +259,6 @@ class DatabaseSchema:
             clusters=frozenset(definition.cluster_ids),
             indexes=indexes,
             constraints=constraints,
-            read=reader(list(places)) if places else None,
-            places=places,
+            read_fields=make_field_reader(list(field_positions)) if field_positions else None,
+            field_positions=field_positions,
         )

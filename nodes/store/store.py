@@ -3,7 +3,7 @@
 `<directory>/CURRENT` names the directory in use. A checkpoint from the leader is opened beside it and takes effect when
 CURRENT is replaced. So a crash leaves either the old or the new state. Open views continue to read the old state.
 
-All file system operations go through `Files`. The simulation replaces it with a file system that loses power.
+All file system operations go through `StoreFileSystem`. The simulation replaces it with a file system that loses power.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from rocksdict import RdictIter, Snapshot
 from nodes.store.engine import Batch, Engine
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
-from quiesce import durable_files
-from quiesce.errors import DamagedStore, StoreClosed, disk_failed
+from quiesce.errors import DamagedStore, StoreClosed, build_disk_error
+from quiesce_core.base import durable_files
 
-FILE_NAME = "CURRENT"
-FIRST = "store-1"
+CURRENT_FILE = "CURRENT"
+FIRST_GENERATION = "store-1"
 # The format of older versions, without a checksum.
-_BARE = re.compile(r"store-[1-9][0-9]*")
-_SEALED = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
-_MAX_SPARE = 64
+_CURRENT_WITHOUT_CHECKSUM = re.compile(r"store-[1-9][0-9]*")
+_CURRENT_WITH_CHECKSUM = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
+_MAX_SPARE_ITERATORS = 64
 
 
 class Store:
@@ -45,13 +45,13 @@ class Store:
         DiskFailed: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, files: Files | None = None) -> None:
+    def __init__(self, directory: Path, files: StoreFileSystem | None = None) -> None:
         self.directory = directory
-        self._files = files = files or Files()
+        self._files = files = files or StoreFileSystem()
         self._lock = threading.Lock()
         # Held while the state changes. A reader takes it only if a write came between the creation of its iterators.
-        self._changing = threading.Lock()
-        name = _current_name(directory, files)
+        self._write_lock = threading.Lock()
+        name = _read_or_create_current_file(directory, files)
         # If the previous process was killed, CURRENT may be only in the page cache.
         files.sync_directory(directory)
         generation = _Generation(files.open_engine(directory / name))
@@ -60,40 +60,40 @@ class Store:
         files.sync_directory(directory.parent)
         self.state = load_state(generation.engine)
         # Remove other directories only after this one was read successfully.
-        _remove_others(directory, name, files)
-        self._publish(generation, self.state)
+        _remove_stale_directories(directory, name, files)
+        self._publish_state(generation, self.state)
 
     @property
     def engine(self) -> Engine:
         """The RocksDB directory in use. Only for the applier."""
         return self._published.generation.engine
 
-    def view(self) -> StoreView:
+    def open_view(self) -> StoreView:
         """Pin the last published state for reading. The caller must close the view.
 
         Raises:
             StoreClosed: the store is closed.
         """
-        published, iterators = self._acquire()
+        published, iterators = self._pin_published_state()
         if iterators is None:
-            iterators = self._iterators(published)
+            iterators = self._open_iterators(published)
         if iterators is None:
-            self._release(published)
-            with self._changing:
-                published, iterators = self._acquire()
-                iterators = iterators or published.generation.engine.iterators()
+            self._unpin_state(published)
+            with self._write_lock:
+                published, iterators = self._pin_published_state()
+                iterators = iterators or published.generation.engine.open_scan_iterators()
         directory = published.generation.engine.directory
-        return StoreView(published.snapshots, iterators, published.state, directory, _Release(self, published))
+        return StoreView(published.snapshots, iterators, published.state, directory, _UnpinCallback(self, published))
 
     def commit(self, batch: Batch, state: StoreState) -> None:
         """Write a batch that leads to `state`, and publish the state to readers."""
         generation = self._published.generation
-        with self._changing:
+        with self._write_lock:
             generation.engine.write(batch)
             self.state = state
-            self._publish(generation, state)
+            self._publish_state(generation, state)
 
-    def checkpoint(self, directory: Path, *, durable: bool = True) -> None:
+    def create_checkpoint(self, directory: Path, *, durable: bool = True) -> None:
         """Copy the store to `directory` with hard links. `directory` must not exist. No commit may run meanwhile.
 
         Without `durable`, this takes only a few milliseconds, but a power failure may destroy the copy.
@@ -101,18 +101,18 @@ class Store:
         Raises:
             DiskFailed: a disk operation failed, or the disk is full. `directory` does not exist then.
         """
-        part = directory.with_name(f".{directory.name}.part")
-        self._files.remove_tree(part)
+        temporary_path = directory.with_name(f".{directory.name}.part")
+        self._files.remove_tree(temporary_path)
         self._files.make_directory(directory.parent)
         if durable:
-            self.engine.checkpoint(part)
+            self.engine.create_checkpoint(temporary_path)
         else:
-            self.engine.link(part)
-        self._files.move(part, directory)
+            self.engine.create_unsynced_checkpoint(temporary_path)
+        self._files.move(temporary_path, directory)
         if durable:
             self._files.sync_directory(directory.parent)
 
-    def replace(self, directory: Path) -> None:
+    def replace_with_checkpoint(self, directory: Path) -> None:
         """Replace the state with a checkpoint. `directory` is moved into the store.
 
         The old state is removed when its last view is closed.
@@ -121,23 +121,23 @@ class Store:
             DamagedStore: it is not a valid checkpoint. The old state stays.
         """
         files = self._files
-        old = self._published.generation
-        number = int(old.engine.directory.name.removeprefix("store-")) + 1
-        moved = self.directory / f"store-{number}"
-        files.remove_tree(moved)
+        old_generation = self._published.generation
+        number = int(old_generation.engine.directory.name.removeprefix("store-")) + 1
+        new_directory = self.directory / f"store-{number}"
+        files.remove_tree(new_directory)
         if not files.exists(directory / "CURRENT"):
             raise DamagedStore(path=directory, detail="it does not contain a store")
         files.sync_tree(directory)
-        files.move(directory, moved)
-        files.sync_tree(moved)
+        files.move(directory, new_directory)
+        files.sync_tree(new_directory)
         files.sync_directory(self.directory)
-        generation = _Generation(files.open_engine(moved, whole=True))
+        generation = _Generation(files.open_engine(new_directory, strict_wal=True))
         state = load_state(generation.engine)
-        files.write_durably(self.directory / FILE_NAME, encode_current(moved.name))
-        with self._changing:
+        files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
+        with self._write_lock:
             self.state = state
-            self._publish(generation, state)
-            self._retire(old, remove=True)
+            self._publish_state(generation, state)
+            self._retire_generation(old_generation, remove=True)
 
     def close(self) -> None:
         """Make everything durable and close the store. Open views can still be read."""
@@ -146,51 +146,55 @@ class Store:
             if generation.retired:
                 return
         generation.engine.sync()
-        with self._changing:
-            self._retire(generation, remove=False)
+        with self._write_lock:
+            self._retire_generation(generation, remove=False)
 
-    def _publish(self, generation: _Generation, state: StoreState) -> None:
+    def _publish_state(self, generation: _Generation, state: StoreState) -> None:
         # The only writer calls this between two writes, so all column families show the same state.
         engine = generation.engine
-        published = _Published(generation, state, engine.snapshots(), engine.sequence())
+        published = _PublishedState(generation, state, engine.create_snapshots(), engine.get_sequence_number())
         with self._lock:
             self._published = published
 
-    def _acquire(self) -> tuple[_Published, dict[str, RdictIter] | None]:
+    def _pin_published_state(self) -> tuple[_PublishedState, dict[str, RdictIter] | None]:
         with self._lock:
             published = self._published
             if published.generation.retired:
                 raise StoreClosed
             published.generation.views += 1
-            return published, published.spare.pop() if published.spare else None
+            return published, published.spare_iterators.pop() if published.spare_iterators else None
 
-    def _iterators(self, published: _Published) -> dict[str, RdictIter] | None:
+    def _open_iterators(self, published: _PublishedState) -> dict[str, RdictIter] | None:
         """Return iterators over a published state, or None if there was a write after it."""
         engine = published.generation.engine
         try:
-            iterators = engine.iterators()
-            return iterators if engine.sequence() == published.sequence else None
+            iterators = engine.open_scan_iterators()
+            return iterators if engine.get_sequence_number() == published.sequence else None
         except (KeyError, AttributeError):
             # The engine was closed at the same moment.
             return None
 
-    def _release(self, published: _Published, iterators: dict[str, RdictIter] | None = None) -> None:
+    def _unpin_state(self, published: _PublishedState, iterators: dict[str, RdictIter] | None = None) -> None:
         """Count a view as closed. If it was the last one of a replaced directory, remove the directory."""
         generation = published.generation
         with self._lock:
             generation.views -= 1
             current = self._published.generation
-            if iterators is not None and self._published is published and len(published.spare) < _MAX_SPARE:
-                published.spare.append(iterators)
+            if (
+                iterators is not None
+                and self._published is published
+                and len(published.spare_iterators) < _MAX_SPARE_ITERATORS
+            ):
+                published.spare_iterators.append(iterators)
             remove = generation.retired and generation.views == 0 and generation is not current
         if remove:
             self._files.remove_tree(generation.engine.directory)
 
-    def _retire(self, generation: _Generation, *, remove: bool) -> None:
+    def _retire_generation(self, generation: _Generation, *, remove: bool) -> None:
         with self._lock:
             generation.retired = True
             if self._published.generation is generation:
-                self._published = _Published(generation, self._published.state)
+                self._published = _PublishedState(generation, self._published.state)
             unused = generation.views == 0
         generation.engine.close()
         if remove and unused:
@@ -207,31 +211,31 @@ class _Generation:
 
 
 @dataclass(frozen=True, slots=True)
-class _Published:
+class _PublishedState:
     generation: _Generation
     state: StoreState
     snapshots: Mapping[str, Snapshot] = field(default_factory=dict)
     # RocksDB's sequence number of the last change in this state.
     sequence: int = 0
     # Iterators over exactly this state that no view uses at the moment.
-    spare: list[dict[str, RdictIter]] = field(default_factory=list)
+    spare_iterators: list[dict[str, RdictIter]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class _Release:
+class _UnpinCallback:
     store: Store
-    published: _Published
+    published: _PublishedState
 
     def __call__(self, iterators: dict[str, RdictIter] | None) -> None:
-        self.store._release(self.published, iterators)  # noqa: SLF001 one class in two parts
+        self.store._unpin_state(self.published, iterators)  # noqa: SLF001 one class in two parts
 
 
-class Files:
+class StoreFileSystem:
     """The real file system, and RocksDB on it. Disk errors raise DiskFailed."""
 
-    def open_engine(self, directory: Path, *, whole: bool = False) -> Engine:
+    def open_engine(self, directory: Path, *, strict_wal: bool = False) -> Engine:
         """Open a RocksDB directory, and create it if it is missing. Raises the same errors as Engine."""
-        return Engine(directory, whole=whole)
+        return Engine(directory, strict_wal=strict_wal)
 
     def make_directory(self, directory: Path) -> None:
         """Create a directory and its missing parents."""
@@ -241,7 +245,7 @@ class Files:
         """Return whether a path exists."""
         return path.exists()
 
-    def directories(self, directory: Path) -> list[Path]:
+    def list_directories(self, directory: Path) -> list[Path]:
         """Return the subdirectories of a directory, sorted by name. Empty if the directory does not exist."""
         return sorted(entry for entry in directory.iterdir() if entry.is_dir()) if directory.exists() else []
 
@@ -264,7 +268,7 @@ class Files:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
             shutil.move(source, target)
         except OSError as error:
-            raise disk_failed("moving", source, error) from error
+            raise build_disk_error("moving", source, error) from error
 
     def sync_directory(self, directory: Path) -> None:
         """Make the names in a directory durable."""
@@ -279,54 +283,54 @@ class Files:
         durable_files.remove_tree(directory)
 
 
-def encode_current(name: str) -> bytes:
+def encode_current_file(name: str) -> bytes:
     """Return the file content that names the directory `name`."""
     return f"{name} {zlib.crc32(name.encode()):08x}\n".encode()
 
 
-def directory_in_use(directory: Path, files: Files | None = None) -> Path | None:
+def find_current_directory(directory: Path, files: StoreFileSystem | None = None) -> Path | None:
     """Return the RocksDB directory that CURRENT names, or None if there is no store yet. Changes nothing.
 
     Raises:
         DamagedStore: CURRENT is missing or damaged, or names a directory that does not exist.
     """
-    files, current = files or Files(), directory / FILE_NAME
-    there = [entry.name for entry in files.directories(directory)]
+    files, current = files or StoreFileSystem(), directory / CURRENT_FILE
+    existing_names = [entry.name for entry in files.list_directories(directory)]
     if not files.exists(current):
-        if any(name != FIRST for name in there):
-            raise DamagedStore(path=directory, detail=f"{FILE_NAME} is missing")
+        if any(name != FIRST_GENERATION for name in existing_names):
+            raise DamagedStore(path=directory, detail=f"{CURRENT_FILE} is missing")
         return None
     try:
-        name = _named(files.read_text(current))
+        name = _parse_current_file(files.read_text(current))
     except ValueError as error:
         raise DamagedStore(path=current, detail=str(error)) from error
     # CURRENT names the first directory before that is created.
-    if name not in there and (there or name != FIRST):
+    if name not in existing_names and (existing_names or name != FIRST_GENERATION):
         raise DamagedStore(path=directory, detail=f"{name} is missing")
     return directory / name
 
 
-def _named(text: str) -> str:
-    if found := _SEALED.fullmatch(text):
-        if zlib.crc32(found[1].encode()) != int(found[2], 16):
-            raise ValueError(f"its checksum does not fit `{found[1]}`")
-        return found[1]
-    if not _BARE.fullmatch(text):
+def _parse_current_file(text: str) -> str:
+    if match := _CURRENT_WITH_CHECKSUM.fullmatch(text):
+        if zlib.crc32(match[1].encode()) != int(match[2], 16):
+            raise ValueError(f"its checksum does not fit `{match[1]}`")
+        return match[1]
+    if not _CURRENT_WITHOUT_CHECKSUM.fullmatch(text):
         raise ValueError(f"it names `{text}`")
     return text
 
 
-def _current_name(directory: Path, files: Files) -> str:
+def _read_or_create_current_file(directory: Path, files: StoreFileSystem) -> str:
     files.make_directory(directory)
-    found = directory_in_use(directory, files)
-    if found is None:
-        files.write_durably(directory / FILE_NAME, encode_current(FIRST))
-        return FIRST
-    return found.name
+    current_directory = find_current_directory(directory, files)
+    if current_directory is None:
+        files.write_durably(directory / CURRENT_FILE, encode_current_file(FIRST_GENERATION))
+        return FIRST_GENERATION
+    return current_directory.name
 
 
-def _remove_others(directory: Path, name: str, files: Files) -> None:
-    """Remove the directories that an interrupted `replace` left."""
-    for entry in files.directories(directory):
-        if entry.name != name:
+def _remove_stale_directories(directory: Path, current_name: str, files: StoreFileSystem) -> None:
+    """Remove the directories that an interrupted `replace_with_checkpoint` left."""
+    for entry in files.list_directories(directory):
+        if entry.name != current_name:
             files.remove_tree(entry)

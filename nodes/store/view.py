@@ -13,11 +13,10 @@ from typing import NamedTuple, TypeVar
 from rocksdict import RdictIter, Snapshot
 
 from nodes.store import index_entries, keys
-from nodes.store.engine import INDEXES, META, RECORDS, point, scan, translated
-from nodes.store.later_letters import IndexRepair, awaits_rebuild, has_later_letters, possible_keys
+from nodes.store.case_folding_repair import IndexRepair, has_unicode_16_letters, list_key_variants, needs_rebuild
+from nodes.store.engine import INDEXES, META, RECORDS, get_from_snapshot, scan_range, translate_rocksdb_error
 from nodes.store.metadata import StoreState
 from nodes.store.schema import DatabaseSchema
-from quiesce._native import pack_records
 from quiesce.errors import (
     AnswerTooLarge,
     DamagedStore,
@@ -27,13 +26,14 @@ from quiesce.errors import (
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import ANSWER_BYTES
+from quiesce.limits import READ_RESPONSE_BYTES
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database, IndexBuild
 from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, Record, RecordId, ScanResponse
+from quiesce_core._native import pack_records
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
 STEP_RECORDS = 250
@@ -63,7 +63,7 @@ class StoreView:
     ) -> None:
         self._snapshots: Mapping[str, Snapshot] | None = snapshots
         self._iterators = iterators
-        self._all_iterators = len(iterators)
+        self._iterator_count = len(iterators)
         self._state = state
         self._directory = directory
         self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
@@ -81,16 +81,16 @@ class StoreView:
         iterators, self._iterators = self._iterators, {}
         if release is not None:
             # Iterators that a running scan uses cannot be used by another view.
-            release(iterators if len(iterators) == self._all_iterators else None)
+            release(iterators if len(iterators) == self._iterator_count else None)
 
-    def share(self, closed: Callable[[], None]) -> StoreView:
-        """Return a view of the same state for another reader. Close it before this view: that only calls `closed`.
+    def share(self, on_closed: Callable[[], None]) -> StoreView:
+        """Return a view of the same state for another reader. Close it before this view: that only calls `on_closed`.
 
         The limit of one scan applies to both views together.
         """
         if self._snapshots is None:
             raise StoreClosed
-        return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: closed())
+        return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -104,17 +104,17 @@ class StoreView:
         A large entry is written to the store in several parts, and a crash may leave only some of them. A partly
         visible entry counts here: a client that has seen a part must not get an older state from another node.
         """
-        return self._state.applied[0] + bool(self._state.commands_done)
+        return self._state.applied[0] + bool(self._state.commands_applied)
 
-    def log_time_ms(self) -> int:
+    def get_log_time_ms(self) -> int:
         """Return the log time."""
         return self._state.log_time_ms
 
-    def lease(self) -> ReplicaLease | None:
+    def get_lease(self) -> ReplicaLease | None:
         """Return the current lease, or None."""
         return self._state.lease
 
-    def audit_entries(self, chain: int, before: int, limit: int) -> tuple[list[AuditEntry], AuditChainState]:
+    def read_audit_entries(self, chain: int, before: int, limit: int) -> tuple[list[AuditEntry], AuditChainState]:
         """Return the newest entries of a chain of the audit log, and where the chain begins and ends.
 
         Unless `before` is 0, only entries with lower numbers are returned.
@@ -126,36 +126,36 @@ class StoreView:
         begin = max(end - limit, state.deleted_through + 1)
         if begin >= end:
             return [], state
-        rows = self._scan(META, keys.audit_key(chain, begin), keys.audit_key(chain, end))
+        rows = self._scan_range(META, keys.audit_key(chain, begin), keys.audit_key(chain, end))
         return [AuditEntry.FromString(value) for _, value in rows], state
 
     # --- databases
 
-    def databases(self) -> list[Database]:
+    def list_databases(self) -> list[Database]:
         """Return all databases in the order of their names, with their counters.
 
         Includes `system` and unfinished imports.
         """
-        return [self._counted(schema) for _, schema in sorted(self._state.databases.items())]
+        return [self._build_database_with_counters(schema) for _, schema in sorted(self._state.databases.items())]
 
-    def database(self, name: str) -> Database:
+    def get_database(self, name: str) -> Database:
         """Return a database with the counters of its record clusters."""
-        return self._counted(self.schema(name))
+        return self._build_database_with_counters(self.get_schema(name))
 
-    def schema(self, name: str) -> DatabaseSchema:
+    def get_schema(self, name: str) -> DatabaseSchema:
         """Return the decoded schema of a database. It must not be changed."""
-        found = self._state.databases.get(name)
-        if found is None:
+        schema = self._state.databases.get(name)
+        if schema is None:
             raise UnknownDatabase(database=name)
-        return found
+        return schema
 
-    def class_clusters(self, database: str, class_name: str) -> list[int]:
+    def list_class_clusters(self, database: str, class_name: str) -> list[int]:
         """Return the record clusters of a class and its sub-classes, in ascending order.
 
         Raises:
             UnknownClass: there is no class with that name.
         """
-        return self._readable(database).class_clusters(class_name)
+        return self._get_readable_schema(database).list_class_clusters(class_name)
 
     # --- records
 
@@ -167,32 +167,36 @@ class StoreView:
         Raises:
             AnswerTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
         """
-        schema = self._readable(database)
-        snapshot = self._family(RECORDS)
+        schema = self._get_readable_schema(database)
+        snapshot = self._get_family_snapshot(RECORDS)
         ids = list(ids)
-        left = limit_bytes = ANSWER_BYTES if max_bytes is None else max_bytes
+        remaining_bytes = limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
         records: list[Record] = []
         missing: list[RecordId] = []
         for rid in ids:
             value = None
-            if rid.cluster <= MAX_CLUSTER_ID and not schema.filling(rid.cluster):
-                value = point(snapshot, keys.RECORD.pack(schema.id, rid.cluster, rid.position), self._directory)
+            if rid.cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(rid.cluster):
+                value = get_from_snapshot(
+                    snapshot, keys.RECORD.pack(schema.id, rid.cluster, rid.position), self._directory
+                )
             if value is None:
                 missing.append(rid)
             else:
-                records.append(_record(rid.cluster, rid.position, value))
-                left -= len(value)
-                if left < 0:
+                records.append(_decode_record(rid.cluster, rid.position, value))
+                remaining_bytes -= len(value)
+                if remaining_bytes < 0:
                     raise AnswerTooLarge(records=len(ids), limit=limit_bytes)
         return records, missing
 
     def scan_cluster(self, database: str, cluster: int, after: int | None = None) -> Iterator[list[Record]]:
         """Yield the records of a record cluster as `scan_packed` does, but decoded."""
-        return (list(ScanResponse.FromString(one.wire).records) for one in self.scan_packed(database, cluster, after))
+        return (
+            list(ScanResponse.FromString(packed.wire).records) for packed in self.scan_packed(database, cluster, after)
+        )
 
     def scan_packed(
         self, database: str, cluster: int, after: int | None = None, limit: int | None = None
-    ) -> Iterator[Packed]:
+    ) -> Iterator[PackedRecords]:
         """Yield the records of a record cluster in the order of their positions, packed in steps of bounded size.
 
         The scan starts after the position `after`, and yields at most `limit` records.
@@ -200,13 +204,15 @@ class StoreView:
         Raises:
             UnknownRecordCluster: there is no record cluster with that id.
         """
-        schema = self._readable(database)
-        if schema.cluster(cluster).importing:
+        schema = self._get_readable_schema(database)
+        if schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=database)
-        begin, end = keys.cluster_range(schema.id, cluster)
+        begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
-        return self._walk(RECORDS, lambda rows: pack(rows, begin, end, self._directory, limit))
+        return self._scan_with_iterator(
+            RECORDS, lambda rows: pack_record_range(rows, begin, end, self._directory, limit)
+        )
 
     # --- indexes
 
@@ -227,138 +233,147 @@ class StoreView:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
             InvalidRequest: a key is not such an array, or its values do not fit the index.
         """
-        schema = self._readable(database)
-        plan = plan_index(schema.id, schema.index(index_name))
+        schema = self._get_readable_schema(database)
+        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
         limit = limit or LOOKUP_LIMIT
-        left = ANSWER_BYTES if max_bytes is None else max_bytes
+        remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
         matches: list[LookupMatch] = []
         empty = True
-        for text in keys_json:
+        for key_json in keys_json:
             match = LookupMatch()
-            left -= _MATCH_BYTES
-            for count, rid in enumerate(self._ids(schema, plan, index_entries.key_of(plan, text))):
-                if count == limit or (left <= 0 and not empty):
+            remaining_bytes -= _MATCH_BYTES
+            for count, rid in enumerate(
+                self._look_up_rids(schema, plan, index_entries.parse_lookup_key(plan, key_json))
+            ):
+                if count == limit or (remaining_bytes <= 0 and not empty):
                     match.truncated = True
                     break
-                value = point(self._family(RECORDS), keys.RECORD.pack(schema.id, *rid), self._directory)
+                value = get_from_snapshot(
+                    self._get_family_snapshot(RECORDS), keys.RECORD.pack(schema.id, *rid), self._directory
+                )
                 if value is None:
-                    raise DamagedStore(path=self._directory, detail=f"index `{index_name}` names {keys.rid_text(*rid)}")
-                left -= len(value) + _RECORD_BYTES
-                if left < 0 and not empty:
+                    raise DamagedStore(
+                        path=self._directory, detail=f"index `{index_name}` names {keys.format_rid(*rid)}"
+                    )
+                remaining_bytes -= len(value) + _RECORD_BYTES
+                if remaining_bytes < 0 and not empty:
                     match.truncated = True
                     break
-                match.records.append(_record(*rid, value))
+                match.records.append(_decode_record(*rid, value))
                 empty = False
             matches.append(match)
         return matches
 
-    def _ids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
-        if has_later_letters(index, key) and awaits_rebuild(index, self._state.level.level, self._read_meta):
-            return self._confirmed_ids(schema, index, key)
-        return self._stored_ids(index.unique, key)
+    def _look_up_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
+        if has_unicode_16_letters(index, key) and needs_rebuild(index, self._state.level.level, self._read_meta):
+            return self._look_up_verified_rids(schema, index, key)
+        return self._read_stored_rids(index.unique, key)
 
-    def _confirmed_ids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
+    def _look_up_verified_rids(self, schema: DatabaseSchema, index: IndexPlan, key: bytes) -> Iterator[tuple[int, int]]:
         """Yield the records that have a key, whichever Python wrote their entries."""
         read_record, read_entry = (
-            partial(point, self._family(family), where=self._directory) for family in (RECORDS, INDEXES)
+            partial(get_from_snapshot, self._get_family_snapshot(family), directory=self._directory)
+            for family in (RECORDS, INDEXES)
         )
         repair = IndexRepair(schema, index, read_record, read_entry)
-        seen = set()
-        for possible in possible_keys(index, key):
-            for rid in self._stored_ids(index.unique, possible):
+        yielded_rids = set()
+        for variant in list_key_variants(index, key):
+            for rid in self._read_stored_rids(index.unique, variant):
                 packed = keys.ENTRY_RID.pack(*rid)
-                if rid not in seen and repair.has_key(packed, key if index.unique else key + packed):
-                    seen.add(rid)
+                if rid not in yielded_rids and repair.has_key(packed, key if index.unique else key + packed):
+                    yielded_rids.add(rid)
                     yield rid
-                    if index.takes_over:
+                    if index.replaces_duplicates:
                         return
 
-    def _stored_ids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
+    def _read_stored_rids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
         if unique:
-            value = point(self._family(INDEXES), key, self._directory)
+            value = get_from_snapshot(self._get_family_snapshot(INDEXES), key, self._directory)
             if value is not None:
                 yield keys.ENTRY_RID.unpack(value)
             return
-        for entry, _ in self._scan(INDEXES, key, keys.after(key)):
+        for entry, _ in self._scan_range(INDEXES, key, keys.get_prefix_end(key)):
             yield keys.ENTRY_RID.unpack(entry[-keys.ENTRY_RID.size :])
 
-    def rebuilds(self) -> dict[tuple[int, ...], IndexBuild]:
+    def read_unfinished_rebuilds(self) -> dict[tuple[int, ...], IndexBuild]:
         """Return the unfinished rebuilds of `ci` indexes, by database id and index id."""
         prefix = keys.REBUILD_PREFIX
         return {
             keys.INDEX.unpack(key.removeprefix(prefix)): RebuildProgress.FromString(value).status
-            for key, value in self._scan(META, prefix, keys.after(prefix))
+            for key, value in self._scan_range(META, prefix, keys.get_prefix_end(prefix))
         }
 
-    def scan_index(self, database: str, index_name: str, batch: int = 1000) -> Iterator[list[IndexEntry]]:
-        """Yield the entries of an index in key order, in lists of at most `batch`.
+    def scan_index(self, database: str, index_name: str, batch_size: int = 1000) -> Iterator[list[IndexEntry]]:
+        """Yield the entries of an index in key order, in lists of at most `batch_size`.
 
         Raises:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
         """
-        schema = self._readable(database)
-        plan = plan_index(schema.id, schema.index(index_name))
-        rows = self._scan(INDEXES, plan.prefix, keys.after(plan.prefix))
-        return self._entry_batches(rows, plan.unique, len(plan.prefix), batch)
+        schema = self._get_readable_schema(database)
+        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
+        rows = self._scan_range(INDEXES, plan.prefix, keys.get_prefix_end(plan.prefix))
+        return self._batch_index_entries(rows, plan.unique, len(plan.prefix), batch_size)
 
-    def _entry_batches(
-        self, rows: Iterator[tuple[bytes, bytes]], unique: bool, prefix: int, batch: int
+    def _batch_index_entries(
+        self, rows: Iterator[tuple[bytes, bytes]], unique: bool, prefix_bytes: int, batch_size: int
     ) -> Iterator[list[IndexEntry]]:
-        found: list[IndexEntry] = []
-        tail = keys.ENTRY_RID.size
+        entries: list[IndexEntry] = []
+        rid_bytes = keys.ENTRY_RID.size
         for key, value in rows:
             if unique:
-                found.append(IndexEntry(key=key[prefix:], id=_rid(value)))
+                entries.append(IndexEntry(key=key[prefix_bytes:], id=_decode_rid(value)))
             else:
-                found.append(IndexEntry(key=key[prefix:-tail], id=_rid(key[-tail:])))
-            if len(found) >= batch:
-                yield found
-                found = []
-        if found:
-            yield found
+                entries.append(IndexEntry(key=key[prefix_bytes:-rid_bytes], id=_decode_rid(key[-rid_bytes:])))
+            if len(entries) >= batch_size:
+                yield entries
+                entries = []
+        if entries:
+            yield entries
 
     # --- internal
 
-    def _readable(self, name: str) -> DatabaseSchema:
-        schema = self.schema(name)
+    def _get_readable_schema(self, name: str) -> DatabaseSchema:
+        schema = self.get_schema(name)
         if schema.importing:
             raise DatabaseImporting(database=name)
         return schema
 
-    def _counted(self, schema: DatabaseSchema) -> Database:
+    def _build_database_with_counters(self, schema: DatabaseSchema) -> Database:
         message = Database()
         message.CopyFrom(schema.message)
-        begin, end = keys.counters_range(schema.id)
+        begin, end = keys.get_counters_range(schema.id)
         by_id = {cluster.id: cluster for cluster in message.clusters}
-        for index in schema.builds:
-            place = point(self._family(INDEXES), keys.INDEX.pack(schema.id, index.id), self._directory)
-            if place is not None:
-                records = keys.unpacked(keys.BUILD_VALUE, place)[2]
-                next(one for one in message.indexes if one.id == index.id).build.records = records
-        rebuilds = self.rebuilds() if schema.ci_indexes else {}
+        for index in schema.building_indexes:
+            cursor = get_from_snapshot(
+                self._get_family_snapshot(INDEXES), keys.INDEX.pack(schema.id, index.id), self._directory
+            )
+            if cursor is not None:
+                records = keys.unpack_value(keys.BUILD_VALUE, cursor)[2]
+                next(definition for definition in message.indexes if definition.id == index.id).build.records = records
+        rebuilds = self.read_unfinished_rebuilds() if schema.ci_indexes else {}
         for plan in schema.ci_indexes:
             if (schema.id, plan.id) in rebuilds:
                 message.rebuilds[plan.name].CopyFrom(rebuilds[schema.id, plan.id])
-        for key, value in self._scan(META, begin, end):
+        for key, value in self._scan_range(META, begin, end):
             # The counters of a dropped record cluster stay, so that its positions are never used again.
-            cluster = by_id.get(keys.counters_of(key)[1])
+            cluster = by_id.get(keys.parse_counters_key(key)[1])
             if cluster is not None:
                 cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
         return message
 
     def _read_meta(self, key: bytes) -> bytes | None:
-        return dict(self._scan(META, key, key + b"\x00")).get(key)
+        return dict(self._scan_range(META, key, key + b"\x00")).get(key)
 
-    def _family(self, name: str) -> Snapshot:
+    def _get_family_snapshot(self, name: str) -> Snapshot:
         if self._snapshots is None:
             raise StoreClosed
         return self._snapshots[name]
 
-    def _scan(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._walk(family, lambda rows: scan(rows, begin, end, self._directory))
+    def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._scan_with_iterator(family, lambda rows: scan_range(rows, begin, end, self._directory))
 
-    def _walk(self, family: str, walk: Callable[[RdictIter], Iterator[Step]]) -> Iterator[Step]:
-        """Call `walk` with the iterator of a column family, and yield its results.
+    def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Iterator[Step]:
+        """Call `scan_rows` with the iterator of a column family, and yield its results.
 
         Only one scan at a time may use it.
         """
@@ -368,7 +383,7 @@ class StoreView:
         if rows is None:
             raise RuntimeError(f"a view scans its {family} one at a time")
         try:
-            for step in walk(rows):
+            for step in scan_rows(rows):
                 yield step
                 if self._snapshots is None:
                     raise StoreClosed
@@ -377,41 +392,43 @@ class StoreView:
                 self._iterators[family] = rows
 
 
-def _record(cluster: int, position: int, value: bytes) -> Record:
+def _decode_record(cluster: int, position: int, value: bytes) -> Record:
     version, kind, body = keys.split_record(value)
     return Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
 
 
-def _rid(raw: bytes) -> RecordId:
+def _decode_rid(raw: bytes) -> RecordId:
     cluster, position = keys.ENTRY_RID.unpack(raw)
     return RecordId(cluster=cluster, position=position)
 
 
-class Packed(NamedTuple):
+class PackedRecords(NamedTuple):
     """Encoded records of a ScanResponse. Several of them can be concatenated to one message."""
 
     records: int
     wire: bytes
 
 
-def pack(rows: RdictIter, begin: bytes, end: bytes, where: Path, limit: int | None) -> Iterator[Packed]:
+def pack_record_range(
+    rows: RdictIter, begin: bytes, end: bytes, directory: Path, limit: int | None
+) -> Iterator[PackedRecords]:
     """Yield the records of an iterator from `begin` to before `end`, at most `limit`, packed in steps.
 
     Raises:
         DamagedStore: a block does not match its checksum, or a row is not a record.
     """
-    left = limit
+    remaining = limit
     try:
         rows.seek(begin)
-        more = True
-        while more and left != 0:
-            maximum = STEP_RECORDS if left is None else min(STEP_RECORDS, left)
-            wire, count, more = pack_records(rows, end, maximum, STEP_BYTES)
-            if left is not None:
-                left -= count
+        has_more = True
+        while has_more and remaining != 0:
+            maximum = STEP_RECORDS if remaining is None else min(STEP_RECORDS, remaining)
+            wire, count, has_more = pack_records(rows, end, maximum, STEP_BYTES)
+            if remaining is not None:
+                remaining -= count
             if count:
-                yield Packed(count, wire)
+                yield PackedRecords(count, wire)
     except ValueError as error:
         raise DamagedStore(path="records", detail=error) from error
     except Exception as error:
-        raise translated(error, "reading", where) from error
+        raise translate_rocksdb_error(error, "reading", directory) from error

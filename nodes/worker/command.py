@@ -22,52 +22,52 @@ from types import FrameType
 import msgspec
 
 from nodes.store import CheckpointReader
-from nodes.worker.messages import Orders, ProgressLines, SnapshotCounts
+from nodes.worker.messages import RateLimitReader, SnapshotCounts, WorkerReporter
 from nodes.worker.priority import CheckpointCache, YieldingThrottle, lower_disk_priority
-from nodes.worker.reuse import find_base, find_known
-from nodes.worker.snapshot import SnapshotMaker, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, chosen, compute_content_id
+from nodes.worker.reuse import find_base_snapshot, find_reusable_content
+from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
+from nodes.worker.walk import CheckpointWalk, PageSample, TallyMismatch, compute_content_id, select_databases
 from quiesce.errors import ChecksumMismatch, QuiesceError
-from quiesce.repository import open_repository
-from quiesce.repository.garbage import Writing
-from quiesce.repository.protection import Protection
-from quiesce.snapshot import ManifestPosition, encode_manifest
-from quiesce.text import clock_ms, printable
-from quiesce.throttle import Throttle
+from quiesce.text import clock_ms, escape_control_characters
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.repository.protection import Protection
+from quiesce_core.snapshot import ManifestPosition, encode_manifest
 
 _PR_SET_PDEATHSIG = 1
 
 
-class Stopped(BaseException):
+class WorkerStopped(BaseException):
     """The worker must stop, because of SIGTERM or SIGINT, or because the daemon has ended."""
 
 
-def stop_with_parent(parent: int | None, change_rate: Callable[[int], None]) -> None:
+def install_stop_handlers(parent_pid: int | None, change_rate: Callable[[int], None]) -> None:
     """Raise Stopped in the main thread on SIGTERM or SIGINT. Arrange for SIGTERM when the parent process ends.
 
     Args:
-        parent: the process id of the parent, if known.
+        parent_pid: the process id of the parent, if known.
         change_rate: called on another thread with each read rate that the parent sends.
 
     Raises:
-        Stopped: the parent has already ended.
+        WorkerStopped: the parent has already ended.
     """
-    signal.signal(signal.SIGTERM, _stop)
-    signal.signal(signal.SIGINT, _stop)
+    signal.signal(signal.SIGTERM, _handle_stop_signal)
+    signal.signal(signal.SIGINT, _handle_stop_signal)
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
     # If the parent ended before the call above, the system sends no signal.
-    if parent is not None and os.getppid() != parent:
-        raise Stopped
+    if parent_pid is not None and os.getppid() != parent_pid:
+        raise WorkerStopped
     if _is_pipe(sys.stdin.fileno()):
-        threading.Thread(target=_watch_stdin, args=(Orders(change_rate),), name="stdin", daemon=True).start()
+        threading.Thread(target=_watch_stdin, args=(RateLimitReader(change_rate),), name="stdin", daemon=True).start()
 
 
-def _stop(_number: int, _frame: FrameType | None) -> None:
+def _handle_stop_signal(_number: int, _frame: FrameType | None) -> None:
     # A second signal must not interrupt the cleanup that the first one started.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    raise Stopped
+    raise WorkerStopped
 
 
 def _is_pipe(descriptor: int) -> bool:
@@ -78,11 +78,11 @@ def _is_pipe(descriptor: int) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-def _watch_stdin(orders: Orders) -> None:
+def _watch_stdin(rate_reader: RateLimitReader) -> None:
     while True:
         try:
-            if read := os.read(sys.stdin.fileno(), 4096):
-                orders.feed(read)
+            if chunk := os.read(sys.stdin.fileno(), 4096):
+                rate_reader.feed(chunk)
                 continue
         except OSError:
             pass
@@ -93,10 +93,10 @@ def _watch_stdin(orders: Orders) -> None:
 # This takes about a second, and covers a small store completely.
 SAMPLE_BYTES = 64 << 20
 # The exit code that a shell reports for a process ended by SIGTERM.
-_STOPPED = 128 + 15
+_SIGTERM_EXIT_CODE = 128 + 15
 
 
-def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m nodes.worker", description=__doc__)
     parser.add_argument("--checkpoint", type=Path, required=True)
     parser.add_argument("--repository", required=True)
@@ -118,91 +118,111 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--sample", type=int, default=SAMPLE_BYTES, help="about how many bytes of unchanged pages are read all the same"
     )
     parser.add_argument("--parent", type=int, help="process id of the daemon, so as not to outlive it")
-    asked = parser.parse_args(arguments)
-    if bool(asked.snapshot_id) is asked.content_id_only:
+    options = parser.parse_args(arguments)
+    if bool(options.snapshot_id) is options.content_id_only:
         parser.error("either --snapshot-id or --content-id-only")
-    return asked
+    return options
 
 
 def _compute_content_id(
-    asked: argparse.Namespace, lines: ProgressLines, limit: Throttle, cache: CheckpointCache
+    options: argparse.Namespace, reporter: WorkerReporter, throttle: Throttle, cache: CheckpointCache
 ) -> None:
-    log_position = ManifestPosition(asked.log_term, asked.log_index, asked.log_time_ms, asked.epoch)
+    log_position = ManifestPosition(options.log_term, options.log_index, options.log_time_ms, options.epoch)
     # Do not remove unfinished files here: they belong to the snapshot that another node is uploading.
-    repository = open_repository(asked.repository)
-    source = CheckpointReader(asked.checkpoint)
-    names = tuple(asked.database)
-    wanted = chosen(source.databases(), names)
-    base = find_base(repository, asked.cluster_id, log_position, [d.name for d in wanted], lines.warning)
+    repository = open_repository(options.repository)
+    source = CheckpointReader(options.checkpoint)
+    names = tuple(options.database)
+    databases = select_databases(source.list_databases(), names)
+    base = find_base_snapshot(
+        repository, options.cluster_id, log_position, [database.name for database in databases], reporter.report_warning
+    )
 
-    def progress(counts: SnapshotCounts) -> None:
-        cache.have_read(counts.bytes_read)
-        lines.progress(counts)
+    def report_progress(counts: SnapshotCounts) -> None:
+        cache.drop_pages_if_due(counts.bytes_read)
+        reporter.report_progress(counts)
 
-    walk = CheckpointWalk(source, base, limit, progress, PageSample(base, log_position, asked.sample))
-    if source.has_diverged(asked.node_id):
+    walk = CheckpointWalk(source, base, throttle, report_progress, PageSample(base, log_position, options.sample))
+    if source.has_diverged(options.node_id):
         # The node serves again if it agrees with the others. A sample might miss the record that differs.
         walk.counts.diverged, walk.trusts_stamps = True, False
-    found = compute_content_id(walk, log_position, names)
-    lines.verified_content(walk.counts, found)
+    content_id = compute_content_id(walk, log_position, names)
+    reporter.report_content_id(walk.counts, content_id)
 
 
-def _run(asked: argparse.Namespace, lines: ProgressLines, limit: YieldingThrottle, cache: CheckpointCache) -> None:
+def _create_snapshot(
+    options: argparse.Namespace, reporter: WorkerReporter, throttle: YieldingThrottle, cache: CheckpointCache
+) -> None:
     started_ms = clock_ms()
-    log_position = ManifestPosition(asked.log_term, asked.log_index, asked.log_time_ms, asked.epoch)
-    expected = Protection(asked.repository_id, asked.encrypted, asked.lock_days)
-    repository = open_repository(asked.repository, expected=expected, clients_wait=limit.node.serves_clients)
+    log_position = ManifestPosition(options.log_term, options.log_index, options.log_time_ms, options.epoch)
+    expected = Protection(options.repository_id, options.encrypted, options.lock_days)
+    repository = open_repository(
+        options.repository, expected=expected, has_waiting_clients=throttle.node_load.is_serving_clients
+    )
     # Announce the snapshot before reading the repository. From then on, objects found there are not removed.
-    writing = Writing(repository, asked.snapshot_id, clock_ms)
+    writer_lease = WriterLease(repository, options.snapshot_id, clock_ms)
     try:
-        repository.objects.clean(time.time())
-        source = CheckpointReader(asked.checkpoint)
-        wanted = [database.name for database in chosen(source.databases(), tuple(asked.database))]
-        known = find_known(repository, asked.cluster_id, log_position, wanted, lines.warning, writing.avoid)
-
-        def progress(counts: SnapshotCounts) -> None:
-            writing.keep()
-            cache.have_read(counts.bytes_read)
-            lines.progress(counts)
-
-        sample = PageSample(known.base, log_position, asked.sample)
-        maker = SnapshotMaker(source, repository, known, limit, progress, sample)
-        request = SnapshotRequest(
-            asked.snapshot_id, asked.cluster_id, asked.node_id, log_position, tuple(asked.database), asked.software
+        repository.objects.remove_stale_temp_files(time.time())
+        source = CheckpointReader(options.checkpoint)
+        database_names = [
+            database.name for database in select_databases(source.list_databases(), tuple(options.database))
+        ]
+        reusable = find_reusable_content(
+            repository,
+            options.cluster_id,
+            log_position,
+            database_names,
+            reporter.report_warning,
+            writer_lease.excluded_names,
         )
-        draft = maker.run(request, started_ms=started_ms)
-        draft = msgspec.structs.replace(draft, ended_ms=clock_ms())
-        lines.done(maker.counts, encode_manifest(draft))
-    except (Stopped, QuiesceError, TallyMismatch) as why:
-        if isinstance(why, Stopped):
-            repository.objects.abandon()
+
+        def report_progress(counts: SnapshotCounts) -> None:
+            writer_lease.renew_if_due()
+            cache.drop_pages_if_due(counts.bytes_read)
+            reporter.report_progress(counts)
+
+        sample = PageSample(reusable.base, log_position, options.sample)
+        builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, sample)
+        request = SnapshotRequest(
+            options.snapshot_id,
+            options.cluster_id,
+            options.node_id,
+            log_position,
+            tuple(options.database),
+            options.software,
+        )
+        manifest = builder.run(request, started_ms=started_ms)
+        manifest = msgspec.structs.replace(manifest, ended_ms=clock_ms())
+        reporter.report_manifest(builder.counts, encode_manifest(manifest))
+    except (WorkerStopped, QuiesceError, TallyMismatch) as error:
+        if isinstance(error, WorkerStopped):
+            repository.objects.abort_writes()
         with contextlib.suppress(QuiesceError):
-            writing.give_up()
+            writer_lease.release()
         raise
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make one snapshot, or compute the content id of a checkpoint. Return the exit code."""
-    asked = _arguments(arguments)
-    lines, limit = ProgressLines(sys.stdout), YieldingThrottle(asked.rate_limit)
+    options = _parse_arguments(arguments)
+    reporter, throttle = WorkerReporter(sys.stdout), YieldingThrottle(options.rate_limit)
     try:
-        stop_with_parent(asked.parent, limit.change)
+        install_stop_handlers(options.parent, throttle.set_rate)
         lower_disk_priority()
-        cache = CheckpointCache(asked.checkpoint)
+        cache = CheckpointCache(options.checkpoint)
         try:
-            (_compute_content_id if asked.content_id_only else _run)(asked, lines, limit, cache)
+            (_compute_content_id if options.content_id_only else _create_snapshot)(options, reporter, throttle, cache)
         except TallyMismatch as mismatch:
-            data_directory = asked.checkpoint.absolute().parent.parent
-            raise ChecksumMismatch(node_id=asked.node_id, detail=mismatch, path=data_directory) from mismatch
+            data_directory = options.checkpoint.absolute().parent.parent
+            raise ChecksumMismatch(node_id=options.node_id, detail=mismatch, path=data_directory) from mismatch
         finally:
-            cache.drop()
+            cache.drop_pages()
     except QuiesceError as error:
-        lines.error(error)
+        reporter.report_error(error)
         return error.exit_code
-    except (Stopped, BrokenPipeError):
-        return _STOPPED
+    except (WorkerStopped, BrokenPipeError):
+        return _SIGTERM_EXIT_CODE
     except Exception as error:  # noqa: BLE001 - the daemon must hear of whatever it was
-        sys.stderr.write(printable(traceback.format_exc()))
-        lines.error(QuiesceError(detail=f"{type(error).__name__}: {error}"))
+        sys.stderr.write(escape_control_characters(traceback.format_exc()))
+        reporter.report_error(QuiesceError(detail=f"{type(error).__name__}: {error}"))
         return QuiesceError.exit_code
     return 0

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, TextIO
 
-from quiesce.errors import QuiesceError, from_reason
+from quiesce.errors import QuiesceError, build_error_from_reason
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
 
@@ -45,138 +45,138 @@ class SnapshotCounts:
     reread_why: str = ""
     diverged: bool = False
 
-    def restart(self, why: str) -> None:
+    def reset_for_reread(self, reason: str) -> None:
         """Count pages and records from 0, because all records are read again. The bytes keep adding up."""
         self.pages_done = self.pages_reused = self.pages_matched = self.pages_uploaded = self.records = 0
-        self.reread_why = why
+        self.reread_why = reason
 
 
-class ProgressLines:
+class WorkerReporter:
     """Writes the messages."""
 
     def __init__(self, out: TextIO, clock: Callable[[], float] = time.monotonic) -> None:
         self._out = out
         self._clock = clock
-        self._next = clock()
+        self._next_report_s = clock()
 
-    def progress(self, counts: SnapshotCounts) -> None:
+    def report_progress(self, counts: SnapshotCounts) -> None:
         """Write the progress, unless it was written a moment ago."""
         now = self._clock()
-        if now >= self._next:
-            self._next = now + _INTERVAL_S
-            self._write({"type": "progress", **asdict(counts)})
+        if now >= self._next_report_s:
+            self._next_report_s = now + _INTERVAL_S
+            self._write_message({"type": "progress", **asdict(counts)})
 
-    def warning(self, text: str) -> None:
+    def report_warning(self, text: str) -> None:
         """Write a warning about a problem that does not stop the snapshot."""
-        self._write({"type": "warning", "text": text})
+        self._write_message({"type": "warning", "text": text})
 
-    def done(self, counts: SnapshotCounts, manifest: bytes) -> None:
+    def report_manifest(self, counts: SnapshotCounts, manifest: bytes) -> None:
         """Write the final message with the draft of the manifest. The line may be long."""
-        self._write({"type": "done", **asdict(counts), "manifest": manifest.decode()})
+        self._write_message({"type": "done", **asdict(counts), "manifest": manifest.decode()})
 
-    def verified_content(self, counts: SnapshotCounts, content_id: str) -> None:
+    def report_content_id(self, counts: SnapshotCounts, content_id: str) -> None:
         """Write the final message with the content id of the checkpoint."""
-        self._write({"type": "done", **asdict(counts), "content_id": content_id})
+        self._write_message({"type": "done", **asdict(counts), "content_id": content_id})
 
-    def error(self, error: QuiesceError) -> None:
+    def report_error(self, error: QuiesceError) -> None:
         """Write the final message for a failure."""
-        self._write({"type": "error", "reason": error.reason(), "fields": error.fields})
+        self._write_message({"type": "error", "reason": error.reason(), "fields": error.fields})
 
-    def _write(self, line: dict[str, object]) -> None:
-        self._out.write(json.dumps(line) + "\n")
+    def _write_message(self, message: dict[str, object]) -> None:
+        self._out.write(json.dumps(message) + "\n")
         self._out.flush()
 
 
-def parse_line(line: bytes | str) -> SnapshotProgress | QuiesceError | str:
+def parse_snapshot_line(line: bytes | str) -> SnapshotProgress | QuiesceError | str:
     """Decode a message for the daemon: progress, the final error, or a warning.
 
     Raises:
         ValueError: the line is not a message of the worker.
     """
-    found = _parsed(line)
-    if isinstance(found, QuiesceError | str):
-        return found
+    message = _decode_message(line)
+    if isinstance(message, QuiesceError | str):
+        return message
     phase = SnapshotProgress.Phase.PHASE_UPLOADING
-    if found["type"] == "done":
+    if message["type"] == "done":
         phase = SnapshotProgress.Phase.PHASE_DONE
-    elif not found["pages_total"]:
+    elif not message["pages_total"]:
         phase = SnapshotProgress.Phase.PHASE_SCANNING
     return SnapshotProgress(
         phase=phase,
-        pages_total=found["pages_total"],
-        pages_done=found["pages_done"],
-        pages_reused=found["pages_reused"] + found["pages_matched"],
-        bytes_read=found["bytes_read"],
-        bytes_uploaded=found["bytes_uploaded"],
-        records=found["records"],
-        manifest_draft=found.get("manifest", "").encode(),
+        pages_total=message["pages_total"],
+        pages_done=message["pages_done"],
+        pages_reused=message["pages_reused"] + message["pages_matched"],
+        bytes_read=message["bytes_read"],
+        bytes_uploaded=message["bytes_uploaded"],
+        records=message["records"],
+        manifest_draft=message.get("manifest", "").encode(),
     )
 
 
 def parse_content_id_line(line: bytes | str) -> ContentIdProgress | QuiesceError | str:
-    """Decode a message of a verification worker, like `parse_line`.
+    """Decode a message of a verification worker, like `parse_snapshot_line`.
 
     Raises:
         ValueError: the line is not a message of the worker.
     """
-    found = _parsed(line)
-    if isinstance(found, QuiesceError | str):
-        return found
+    message = _decode_message(line)
+    if isinstance(message, QuiesceError | str):
+        return message
     return ContentIdProgress(
-        pages_total=found["pages_total"],
-        pages_done=found["pages_done"],
-        pages_reused=found["pages_reused"],
-        bytes_read=found["bytes_read"],
-        records=found["records"],
-        content_id=found.get("content_id", ""),
-        checksum=found.get("checksum", ""),
-        reread_why=found.get("reread_why", ""),
-        diverged=found.get("diverged", False),
+        pages_total=message["pages_total"],
+        pages_done=message["pages_done"],
+        pages_reused=message["pages_reused"],
+        bytes_read=message["bytes_read"],
+        records=message["records"],
+        content_id=message.get("content_id", ""),
+        checksum=message.get("checksum", ""),
+        reread_why=message.get("reread_why", ""),
+        diverged=message.get("diverged", False),
     )
 
 
-def _parsed(line: bytes | str) -> dict[str, Any] | QuiesceError | str:
-    found = json.loads(line)
-    match found.get("type") if isinstance(found, dict) else None:
+def _decode_message(line: bytes | str) -> dict[str, Any] | QuiesceError | str:
+    message = json.loads(line)
+    match message.get("type") if isinstance(message, dict) else None:
         case "progress" | "done":
-            return dict(found)
+            return dict(message)
         case "error":
-            return from_reason(found["reason"], found["fields"])
+            return build_error_from_reason(message["reason"], message["fields"])
         case "warning":
-            return str(found["text"])
+            return str(message["text"])
         case _:
             raise ValueError(f"not a line of the snapshot worker: {line[:200]!r}")
 
 
-_LONGEST = 1_000
+_MAX_LINE_BYTES = 1_000
 
 
-def order(rate_limit: int) -> bytes:
+def encode_rate_limit(rate_limit: int) -> bytes:
     """Return the line for an order."""
     return json.dumps({"rate_limit": rate_limit}).encode() + b"\n"
 
 
-class Orders:
+class RateLimitReader:
     """Splits the input into lines, and calls `change_rate` with each rate. Other lines are ignored."""
 
     def __init__(self, change_rate: Callable[[int], None]) -> None:
         self._change_rate = change_rate
-        self._begun = b""
+        self._partial_line = b""
 
-    def feed(self, read: bytes) -> None:
+    def feed(self, chunk: bytes) -> None:
         """Process input."""
-        *lines, self._begun = (self._begun + read).split(b"\n")
-        self._begun = self._begun[:_LONGEST]
+        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
+        self._partial_line = self._partial_line[:_MAX_LINE_BYTES]
         for line in lines:
-            rate_limit = _rate_limit(line)
+            rate_limit = _parse_rate_limit(line)
             if rate_limit is not None:
                 self._change_rate(rate_limit)
 
 
-def _rate_limit(line: bytes) -> int | None:
+def _parse_rate_limit(line: bytes) -> int | None:
     try:
-        found = json.loads(line)
+        message = json.loads(line)
     except ValueError:
         return None
-    rate_limit = found.get("rate_limit") if isinstance(found, dict) else None
+    rate_limit = message.get("rate_limit") if isinstance(message, dict) else None
     return rate_limit if isinstance(rate_limit, int) and rate_limit >= 0 else None

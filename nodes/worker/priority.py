@@ -24,14 +24,14 @@ import threading
 import time
 from pathlib import Path
 
-from quiesce.throttle import Throttle
+from quiesce_core.base.throttle import Throttle
 
 # Beside one busy process, a worker at this nice value gets a tenth of a processor.
 NICE = 10
 # Clients notice the work of such a worker, so one at idle priority is only replaced if it gets much less.
-_LEAST_SHARE = 0.03
+_MIN_CPU_SHARE = 0.03
 # How long the share is measured. It includes the start of the worker.
-MEASURE_S = 10.0
+SHARE_WINDOW_S = 10.0
 
 # ioprio_set(2) has no wrapper in libc, and its number depends on the architecture.
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
@@ -46,7 +46,7 @@ def lower_priority(pid: int, *, idle: bool) -> bool:
     not say how much processor time a process gets.
     """
     with contextlib.suppress(OSError):
-        if idle and any(processor_time_ns(os.getpid())):
+        if idle and any(read_processor_time_ns(os.getpid())):
             os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
             return True
     with contextlib.suppress(OSError):
@@ -60,20 +60,20 @@ def lower_disk_priority() -> None:
     Until then, the system derives it from the priority for the processor. For a process at idle priority this is the
     idle class, and on a busy disk each of its requests may wait for ten seconds.
     """
-    number = _IOPRIO_SET.get(platform.machine())
-    if sys.platform == "linux" and number is not None:
-        ctypes.CDLL(None).syscall(number, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_LOWEST_BEST_EFFORT)
+    syscall_number = _IOPRIO_SET.get(platform.machine())
+    if sys.platform == "linux" and syscall_number is not None:
+        ctypes.CDLL(None).syscall(syscall_number, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_LOWEST_BEST_EFFORT)
 
 
 # A pause, relative to the time that the worker has waited for a processor.
-_PAUSE = 2
+_PAUSE_FACTOR = 2
 # The longest pause, relative to the time that the worker has run. It limits how much longer a backup takes.
-_LONGEST_PAUSE = 9
+_MAX_PAUSE_FACTOR = 9
 # Measuring takes 0.1 ms.
-_MEASURED_S = 0.01
+_SAMPLE_INTERVAL_S = 0.01
 # A node without clients needs 0.01 to 0.03 of a processor. With 50 requests per second it needs 0.04 or more.
 _SERVING_SHARE = 0.03
-_SERVING_S = 0.1
+_SERVING_WINDOW_S = 0.1
 
 
 class NodeLoad:
@@ -81,20 +81,20 @@ class NodeLoad:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._measured_at, self._ran = time.monotonic(), processor_time_ns(pid)[0]
-        self._serves = True
+        self._measured_at, self._run_ns = time.monotonic(), read_processor_time_ns(pid)[0]
+        self._is_serving = True
         self._lock = threading.Lock()
 
-    def serves_clients(self) -> bool:
+    def is_serving_clients(self) -> bool:
         """Return whether the node served clients a moment ago, or True if that is not known."""
         with self._lock:
-            seconds = time.monotonic() - self._measured_at
-            if seconds >= _SERVING_S:
-                ran = processor_time_ns(self._pid)[0]
+            elapsed_s = time.monotonic() - self._measured_at
+            if elapsed_s >= _SERVING_WINDOW_S:
+                run_ns = read_processor_time_ns(self._pid)[0]
                 # Some systems do not measure the processor time. It is always 0 there.
-                self._serves = not ran or ran - self._ran > _SERVING_SHARE * seconds * 1e9
-                self._measured_at, self._ran = time.monotonic(), ran
-            return self._serves
+                self._is_serving = not run_ns or run_ns - self._run_ns > _SERVING_SHARE * elapsed_s * 1e9
+                self._measured_at, self._run_ns = time.monotonic(), run_ns
+            return self._is_serving
 
 
 class YieldingThrottle(Throttle):
@@ -106,22 +106,25 @@ class YieldingThrottle(Throttle):
 
     def __init__(self, bytes_per_s: int) -> None:
         super().__init__(bytes_per_s)
-        self.node = NodeLoad(os.getppid())
+        self.node_load = NodeLoad(os.getppid())
         self._measured_at = time.monotonic()
-        self._ran, self._waited = processor_time_ns(os.getpid())
+        self._run_ns, self._wait_ns = read_processor_time_ns(os.getpid())
 
-    def take(self, size: int) -> None:
-        """Wait until `size` more bytes are within the rate, and pause if clients want the processors."""
-        super().take(size)
-        if time.monotonic() >= self._measured_at + _MEASURED_S:
-            time.sleep(self._pause_s())
+    def consume(self, size_bytes: int) -> None:
+        """Wait until `size_bytes` more bytes are within the rate, and pause if clients want the processors."""
+        super().consume(size_bytes)
+        if time.monotonic() >= self._measured_at + _SAMPLE_INTERVAL_S:
+            time.sleep(self._compute_pause_s())
             self._measured_at = time.monotonic()
 
-    def _pause_s(self) -> float:
-        ran, waited = processor_time_ns(os.getpid())
-        (ran, self._ran), (waited, self._waited) = (ran - self._ran, ran), (waited - self._waited, waited)
-        yields = waited > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.node.serves_clients()
-        return min(_PAUSE * waited, _LONGEST_PAUSE * ran) / 1e9 if yields else 0.0
+    def _compute_pause_s(self) -> float:
+        run_ns, wait_ns = read_processor_time_ns(os.getpid())
+        (run_ns, self._run_ns), (wait_ns, self._wait_ns) = (
+            (run_ns - self._run_ns, run_ns),
+            (wait_ns - self._wait_ns, wait_ns),
+        )
+        should_yield = wait_ns > 0 and os.sched_getscheduler(0) == os.SCHED_IDLE and self.node_load.is_serving_clients()
+        return min(_PAUSE_FACTOR * wait_ns, _MAX_PAUSE_FACTOR * run_ns) / 1e9 if should_yield else 0.0
 
 
 class ProcessorShare:
@@ -129,37 +132,40 @@ class ProcessorShare:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._ran = self._waited = 0
-        self._next = time.monotonic() + MEASURE_S
+        self._run_ns = self._wait_ns = 0
+        self._next_check_s = time.monotonic() + SHARE_WINDOW_S
 
-    def is_too_small(self) -> bool:
-        """Return whether the process has almost only waited for a processor during the last `MEASURE_S` seconds.
+    def is_starved(self) -> bool:
+        """Return whether the process has almost only waited for a processor during the last `SHARE_WINDOW_S` seconds.
 
         A process that waits for the disk, or because its read rate is limited, does not wait for a processor.
         """
-        if time.monotonic() < self._next:
+        if time.monotonic() < self._next_check_s:
             return False
-        self._next = time.monotonic() + MEASURE_S
-        ran, waited = processor_time_ns(self._pid)
-        (ran, self._ran), (waited, self._waited) = (ran - self._ran, ran), (waited - self._waited, waited)
-        return waited > MEASURE_S / 2 * 1e9 and ran < _LEAST_SHARE * (ran + waited)
+        self._next_check_s = time.monotonic() + SHARE_WINDOW_S
+        run_ns, wait_ns = read_processor_time_ns(self._pid)
+        (run_ns, self._run_ns), (wait_ns, self._wait_ns) = (
+            (run_ns - self._run_ns, run_ns),
+            (wait_ns - self._wait_ns, wait_ns),
+        )
+        return wait_ns > SHARE_WINDOW_S / 2 * 1e9 and run_ns < _MIN_CPU_SHARE * (run_ns + wait_ns)
 
 
-def processor_time_ns(pid: int) -> tuple[int, int]:
+def read_processor_time_ns(pid: int) -> tuple[int, int]:
     """Return how long the threads of a process have run, and how long they have waited for a processor."""
-    ran = waited = 0
+    run_ns = wait_ns = 0
     # A thread, or the process, may have ended.
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
-                one_ran, one_waited, _ = (thread / "schedstat").read_text().split()
-                ran, waited = ran + int(one_ran), waited + int(one_waited)
-    return ran, waited
+                thread_run_ns, thread_wait_ns, _ = (thread / "schedstat").read_text().split()
+                run_ns, wait_ns = run_ns + int(thread_run_ns), wait_ns + int(thread_wait_ns)
+    return run_ns, wait_ns
 
 
 # Drop pages whenever this much was read, or a 64th of the store if that is more: each time costs a call for each gap.
 _DROP_BYTES = 64 << 20
-_DROPS = 64
+_MAX_DROPS = 64
 # Shorter gaps between cached pages are left as they are. This limits the memory for their places.
 _GAP = re.compile(b"\x00{32,}")
 
@@ -174,17 +180,17 @@ class CheckpointCache:
             # The checkpoint may be removed at any time, and the reader of the checkpoint reports any damage.
             with contextlib.suppress(OSError):
                 size += path.stat().st_size
-                self._gaps[path] = uncached_ranges(path)
-        self._step = max(_DROP_BYTES, size // _DROPS)
-        self._next = self._step
+                self._gaps[path] = find_uncached_ranges(path)
+        self._step_bytes = max(_DROP_BYTES, size // _MAX_DROPS)
+        self._next_drop_bytes = self._step_bytes
 
-    def have_read(self, total: int) -> None:
-        """Drop pages from time to time. `total` is the number of bytes read so far."""
-        if total >= self._next:
-            self._next = total + self._step
-            self.drop()
+    def drop_pages_if_due(self, bytes_read: int) -> None:
+        """Drop pages from time to time. `bytes_read` is the number of bytes read so far."""
+        if bytes_read >= self._next_drop_bytes:
+            self._next_drop_bytes = bytes_read + self._step_bytes
+            self.drop_pages()
 
-    def drop(self) -> None:
+    def drop_pages(self) -> None:
         """Drop all pages that the worker has added."""
         for path, gaps in self._gaps.items():
             with contextlib.suppress(OSError), path.open("rb") as file:
@@ -192,7 +198,7 @@ class CheckpointCache:
                     os.posix_fadvise(file.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
 
 
-def uncached_ranges(path: Path) -> list[tuple[int, int]]:
+def find_uncached_ranges(path: Path) -> list[tuple[int, int]]:
     """Return (offset, length) of the longer parts of a file that are not in the page cache. Raises OSError."""
     if sys.platform != "linux" or not (size := path.stat().st_size):
         return []
@@ -206,11 +212,11 @@ def uncached_ranges(path: Path) -> list[tuple[int, int]]:
         address = libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), 0)
     if address == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), "mmap", path)
-    cached = ctypes.create_string_buffer(-(-size // mmap.PAGESIZE))
-    failed = libc.mincore(address, size, cached)
+    residency = ctypes.create_string_buffer(-(-size // mmap.PAGESIZE))
+    failed = libc.mincore(address, size, residency)
     libc.munmap(address, size)
     if failed:
         raise OSError(ctypes.get_errno(), "mincore", path)
     return [
-        (gap.start() * mmap.PAGESIZE, (gap.end() - gap.start()) * mmap.PAGESIZE) for gap in _GAP.finditer(cached.raw)
+        (gap.start() * mmap.PAGESIZE, (gap.end() - gap.start()) * mmap.PAGESIZE) for gap in _GAP.finditer(residency.raw)
     ]

@@ -15,17 +15,17 @@ from typing import Generic, TypeVar
 
 import structlog
 
-from nodes.worker.messages import order, parse_content_id_line, parse_line
+from nodes.worker.messages import encode_rate_limit, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import NICE, ProcessorShare, lower_priority
 from quiesce import __version__
 from quiesce.errors import QuiesceError, SnapshotWorkerFailed
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.paths import shared_repository
 from quiesce.v1 import node_pb2, verify_pb2
+from quiesce_core.base.paths import resolve_shared_repository
 
 _STDERR_LINES = 5
-_STOP_S = 2.0
-_LOOK_S = 1.0
+_STOP_TIMEOUT_S = 2.0
+_POLL_S = 1.0
 _log = structlog.get_logger("worker")
 Report = TypeVar("Report")
 
@@ -39,7 +39,7 @@ class ReportFormat(Generic[Report]):
 
 
 SNAPSHOT: ReportFormat[node_pb2.SnapshotProgress] = ReportFormat(
-    parse_line, lambda report: report.phase == node_pb2.SnapshotProgress.PHASE_DONE
+    parse_snapshot_line, lambda report: report.phase == node_pb2.SnapshotProgress.PHASE_DONE
 )
 VERIFICATION: ReportFormat[verify_pb2.ContentIdProgress] = ReportFormat(
     parse_content_id_line, lambda report: bool(report.content_id)
@@ -49,31 +49,33 @@ VERIFICATION: ReportFormat[verify_pb2.ContentIdProgress] = ReportFormat(
 class WorkerProcess(Generic[Report]):
     """Starts the worker, and makes sure that it ends when it is no longer needed."""
 
-    def __init__(self, node_id: int, arguments: Sequence[str], work: ReportFormat[Report]) -> None:
+    def __init__(self, node_id: int, arguments: Sequence[str], report_format: ReportFormat[Report]) -> None:
         self._node_id = node_id
         self._arguments = arguments
-        self._work = work
+        self._report_format = report_format
         self._process: asyncio.subprocess.Process
         # None: the worker is not at idle priority, and stays.
         self._share: ProcessorShare | None = None
         self._replacing = False
-        self._killed_for: QuiesceError | None = None
-        self._ending: asyncio.Task[None] | None = None
+        self._kill_reason: QuiesceError | None = None
+        self._terminate_task: asyncio.Task[None] | None = None
         self._stderr: deque[str] = deque(maxlen=_STDERR_LINES)
-        self._reading: asyncio.Task[None]
+        self._stderr_task: asyncio.Task[None]
 
     @classmethod
-    async def start(cls, node_id: int, arguments: Sequence[str], work: ReportFormat[Report]) -> WorkerProcess[Report]:
+    async def start(
+        cls, node_id: int, arguments: Sequence[str], report_format: ReportFormat[Report]
+    ) -> WorkerProcess[Report]:
         """Start `python -m nodes.worker` with these arguments.
 
         Raises:
             SnapshotWorkerFailed: it cannot be started.
         """
-        worker = cls(node_id, arguments, work)
-        await worker._start(idle=True)
+        worker = cls(node_id, arguments, report_format)
+        await worker._spawn_process(idle=True)
         return worker
 
-    async def _start(self, *, idle: bool) -> None:
+    async def _spawn_process(self, *, idle: bool) -> None:
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -92,10 +94,10 @@ class WorkerProcess(Generic[Report]):
         # The interpreter has only just begun to start. See docs/decisions/0054-workers-at-idle-priority.md.
         is_idle = lower_priority(process.pid, idle=idle)
         self._process, self._share = process, ProcessorShare(process.pid) if is_idle else None
-        self._reading = asyncio.create_task(self._read_stderr(process))
+        self._stderr_task = asyncio.create_task(self._read_stderr(process))
         _log.info("snapshot worker started", pid=process.pid, priority="idle" if is_idle else f"nice {NICE}")
 
-    async def progress(self) -> AsyncGenerator[Report]:
+    async def iter_reports(self) -> AsyncGenerator[Report]:
         """Yield the reports of the worker until it ends. A worker that replaces another one counts from 0 again.
 
         Raises:
@@ -106,52 +108,56 @@ class WorkerProcess(Generic[Report]):
         failure: QuiesceError | None = None
         try:
             while line := await self._read_line(may_replace=not done and failure is None):
-                match self._work.parse(line):
+                match self._report_format.parse(line):
                     case QuiesceError() as failure:
                         pass
                     case str() as warning:
                         _log.warning("snapshot worker warning", text=warning)
                     case report:
-                        done = self._work.is_last(report)
+                        done = self._report_format.is_last(report)
                         yield report
         except ValueError as error:  # includes lines over the limit
             failure = SnapshotWorkerFailed(node_id=self._node_id, code=-1, detail=str(error))
             self.kill(failure)
-        code = await self._process.wait()
-        _log.info("snapshot worker ended", pid=self._process.pid, code=code)
-        if self._killed_for is not None:
-            raise self._killed_for
+        exit_code = await self._process.wait()
+        _log.info("snapshot worker ended", pid=self._process.pid, code=exit_code)
+        if self._kill_reason is not None:
+            raise self._kill_reason
         if failure is not None:
             raise failure
-        if code != 0 or not done:
-            await asyncio.wait([self._reading], timeout=1.0)
+        if exit_code != 0 or not done:
+            await asyncio.wait([self._stderr_task], timeout=1.0)
             detail = " / ".join(self._stderr) or "it reported no error"
             # The worker belongs to the installed version. This process still has the code with which it has started.
-            installed = next((found.version for found in distributions(name="quiesce")), "another version")
-            if installed != __version__:
-                remedy = f"{installed} was installed, and the node still runs {__version__}, so restart the node"
+            installed_version = next(
+                (distribution.version for distribution in distributions(name="quiesce")), "another version"
+            )
+            if installed_version != __version__:
+                remedy = (
+                    f"{installed_version} was installed, and the node still runs {__version__}, so restart the node"
+                )
                 detail = f"{remedy}; the worker wrote: {detail}"
-            raise SnapshotWorkerFailed(node_id=self._node_id, code=code, detail=detail)
+            raise SnapshotWorkerFailed(node_id=self._node_id, code=exit_code, detail=detail)
 
     async def _read_line(self, *, may_replace: bool) -> bytes:
         while True:
-            if may_replace and self._share is not None and self._share.is_too_small():
-                await self._replace()
+            if may_replace and self._share is not None and self._share.is_starved():
+                await self._restart_at_higher_priority()
             assert self._process.stdout is not None  # noqa: S101
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
+                async with asyncio.timeout(_POLL_S):
                     return await self._process.stdout.readline()
 
-    async def _replace(self) -> None:
+    async def _restart_at_higher_priority(self) -> None:
         _log.warning("snapshot worker gets almost no processor time; starting another one", pid=self._process.pid)
         self._replacing = True
         try:
-            await _end(self._process)
-            if self._killed_for is None:
-                await self._start(idle=False)
+            await _terminate_process(self._process)
+            if self._kill_reason is None:
+                await self._spawn_process(idle=False)
             # `kill` may have been called during the start.
-            if self._killed_for is not None:
-                await _end(self._process)
+            if self._kill_reason is not None:
+                await _terminate_process(self._process)
         finally:
             self._replacing = False
 
@@ -163,19 +169,19 @@ class WorkerProcess(Generic[Report]):
         # A worker that hangs does not read its input. Further orders must not accumulate.
         if pipe.transport.get_write_buffer_size():
             return False
-        pipe.write(order(rate_limit))
+        pipe.write(encode_rate_limit(rate_limit))
         return True
 
     def kill(self, reason: QuiesceError) -> None:
-        """Stop the worker. `progress` then raises `reason`. The next run can reuse what was uploaded."""
-        if self._killed_for is None and (self._process.returncode is None or self._replacing):
-            self._killed_for = reason
-            self._ending = asyncio.create_task(_end(self._process))
+        """Stop the worker. `iter_reports` then raises `reason`. The next run can reuse what was uploaded."""
+        if self._kill_reason is None and (self._process.returncode is None or self._replacing):
+            self._kill_reason = reason
+            self._terminate_task = asyncio.create_task(_terminate_process(self._process))
 
-    async def ended(self) -> None:
+    async def wait_terminated(self) -> None:
         """Wait until a stopped worker has ended."""
-        if self._ending is not None:
-            await self._ending
+        if self._terminate_task is not None:
+            await self._terminate_task
 
     async def _read_stderr(self, process: asyncio.subprocess.Process) -> None:
         assert process.stderr is not None  # noqa: S101
@@ -185,20 +191,20 @@ class WorkerProcess(Generic[Report]):
                 _log.warning("snapshot worker output", text=line[:500])
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _terminate_process(process: asyncio.subprocess.Process) -> None:
     """End a worker, and wait for it for a few seconds."""
     # First send SIGTERM, so that the worker can remove unfinished files.
-    for signal in (process.terminate, process.kill):
+    for send_signal in (process.terminate, process.kill):
         with contextlib.suppress(ProcessLookupError, TimeoutError):
-            signal()
-            async with asyncio.timeout(_STOP_S):
+            send_signal()
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
                 await process.wait()
                 return
     if process.returncode is None:
         _log.warning("snapshot worker does not exit", pid=process.pid)
 
 
-def checkpoint_arguments(
+def build_checkpoint_arguments(
     path: Path, log_position: node_pb2.CheckpointPosition, *, node_id: int, cluster_id: str
 ) -> list[str]:
     """Return the worker's arguments for its checkpoint."""
@@ -215,7 +221,7 @@ def checkpoint_arguments(
     ]
 
 
-def protection_arguments(protection: node_pb2.RepositoryProtection) -> list[str]:
+def build_protection_arguments(protection: node_pb2.RepositoryProtection) -> list[str]:
     """Return the arguments that make a worker refuse any other repository than the coordinator has checked."""
     return [
         f"--repository-id={protection.id}",
@@ -224,10 +230,10 @@ def protection_arguments(protection: node_pb2.RepositoryProtection) -> list[str]
     ]
 
 
-def repository_arguments(repository: str, databases: Sequence[str], rate_limit: int) -> list[str]:
+def build_repository_arguments(repository: str, databases: Sequence[str], rate_limit: int) -> list[str]:
     """Return the worker's arguments for its repository. Raises UnsupportedAddress if it is a relative path."""
     return [
-        f"--repository={shared_repository(repository)}",
+        f"--repository={resolve_shared_repository(repository)}",
         f"--rate-limit={rate_limit}",
         *(f"--database={name}" for name in databases),
     ]

@@ -17,9 +17,11 @@ from msgspec.structs import replace
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import ReusableContent, SegmentLocation
 from nodes.worker.walk import CheckpointWalk, PageSample, SnapshotSource
-from quiesce.repository import Repository, storage
-from quiesce.repository.garbage import StoredPack, put_pack
-from quiesce.snapshot import (
+from quiesce.v1.database_pb2 import Database
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import Repository, storage
+from quiesce_core.repository.garbage import StoredPack, put_pack
+from quiesce_core.snapshot import (
     DatabaseSummary,
     Manifest,
     ManifestPosition,
@@ -31,16 +33,14 @@ from quiesce.snapshot import (
     TableSummary,
     Totals,
     compress,
-    content_id,
-    digest,
+    compute_digest,
+    compute_table_content_id,
 )
-from quiesce.snapshot.checksums import digest_tallies, tally_table
-from quiesce.snapshot.manifest import NAMED_INDEXES, SourceState, UnbuiltIndex
-from quiesce.throttle import Throttle
-from quiesce.v1.database_pb2 import Database
+from quiesce_core.snapshot.checksums import digest_tallies, tally_table
+from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, SourceState, UnbuiltIndex
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
-_MAX_WAITING = 4
+_MAX_PENDING = 4
 # Digest, number of records, raw length and checksum of a segment.
 _Content = tuple[bytes, int, int, bytes]
 
@@ -57,22 +57,22 @@ class SnapshotRequest:
     software: str = ""
 
 
-class SnapshotMaker:
+class SnapshotBuilder:
     """Makes one snapshot. `progress` is called after every page, and may raise an error to stop."""
 
     def __init__(
         self,
         source: SnapshotSource,
         repository: Repository,
-        known: ReusableContent,
-        limit: Throttle,
+        reusable: ReusableContent,
+        throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
         sample: PageSample | None = None,
     ) -> None:
         self._source = source
         self._repository = repository
-        self._known = known
-        self._walk = CheckpointWalk(source, known.base, limit, progress, sample)
+        self._reusable = reusable
+        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, sample)
         self._last_table: PageTable | None = None
 
     @property
@@ -92,47 +92,51 @@ class SnapshotMaker:
         """
         databases = self._walk.begin(request.log_position, request.databases)
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
-        table_digest, table_size = self._repository.put_table(table, self._known.avoid)
-        draft = self._draft(request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms)
-        return replace(draft, source=self._source_state(databases))
+        table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
+        manifest = self._build_manifest(
+            request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms
+        )
+        return replace(manifest, source=self._build_source_state(databases))
 
-    def _source_state(self, databases: Iterable[Database]) -> SourceState:
+    def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [
             UnbuiltIndex(database.name, index.name, failed=bool(index.build.failure))
             for database in databases
             for index in database.indexes
             if index.HasField("build")
         ]
-        return SourceState(self._source.level, self._source.next_database, unbuilt[:NAMED_INDEXES], len(unbuilt))
+        return SourceState(self._source.level, self._source.next_database, unbuilt[:MAX_NAMED_INDEXES], len(unbuilt))
 
     def _upload_pages(self, databases: list[Database]) -> PageTable:
         if self._last_table is not None:
-            self._known.add(self._last_table)
-        put = partial(put_pack, self._repository, avoid=self._known.avoid)
-        pipeline = SegmentPipeline(self._known, put, self.counts.bytes_uploaded)
+            self._reusable.add_table(self._last_table)
+        store_pack = partial(put_pack, self._repository, excluded_names=self._reusable.excluded_names)
+        pipeline = SegmentPipeline(self._reusable, store_pack, self.counts.bytes_uploaded)
         try:
-            self._walk.go(databases, pipeline)
+            self._walk.visit_pages(databases, pipeline)
             self._last_table = pipeline.finish(databases)
         finally:
             pipeline.close()
         self.counts.bytes_uploaded = pipeline.bytes_uploaded
         return self._last_table
 
-    def _draft(self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int) -> Manifest:
-        base = self._known.base if self._walk.trusts_stamps else None
+    def _build_manifest(
+        self, request: SnapshotRequest, table: PageTable, summary: TableSummary, started_ms: int
+    ) -> Manifest:
+        base = self._reusable.base if self._walk.trusts_stamps else None
         counts = self.counts
         return Manifest(
             snapshot_id=request.snapshot_id,
             cluster_id=request.cluster_id,
             node_id=request.node_id,
             log_position=request.log_position,
-            content_id=content_id(table),
+            content_id=compute_table_content_id(table),
             records_checksum=digest_tallies(tally_table(table)),
             reread_why=counts.reread_why,
             complete=not request.databases,
-            databases=database_summaries(table),
+            databases=summarise_databases(table),
             table=summary,
-            packs=self._packs(table),
+            packs=self._build_pack_summaries(table),
             totals=Totals(
                 records=counts.records,
                 pages=len({(row.database, row.cluster, row.page) for row in table.rows}),
@@ -150,144 +154,148 @@ class SnapshotMaker:
             software=request.software,
         )
 
-    def _packs(self, table: PageTable) -> list[PackSummary]:
-        sizes = self._repository.pack_sizes()
+    def _build_pack_summaries(self, table: PageTable) -> list[PackSummary]:
+        sizes = self._repository.list_pack_sizes()
         packs = [pack.hex() for pack in table.packs]
         for pack in packs:
             if pack not in sizes:
-                raise self._repository.damaged(storage.pack(pack), "it vanished while the snapshot was made")
+                raise self._repository.build_damage_error(
+                    storage.format_pack_name(pack), "it vanished while the snapshot was made"
+                )
         return [PackSummary(pack, sizes[pack]) for pack in packs]
 
 
 class SegmentPipeline:
     """Takes segments in the order of the page table. Memory use is bounded.
 
-    `put` stores a pack and returns its digest. All methods may raise the errors of `put`. `bytes_uploaded` is the
-    result of an earlier pass.
+    `store_pack` stores a pack and returns its digest. All methods may raise the errors of `store_pack`.
+    `bytes_uploaded` is the result of an earlier pass.
     """
 
     def __init__(
-        self, known: ReusableContent, put: Callable[[PackBuilder], StoredPack], bytes_uploaded: int = 0
+        self, reusable: ReusableContent, store_pack: Callable[[PackBuilder], StoredPack], bytes_uploaded: int = 0
     ) -> None:
-        self._known = known
-        self._uploader = PackUploader(put)
+        self._reusable = reusable
+        self._uploader = PackUploader(store_pack)
         self._uploader.bytes_uploaded = bytes_uploaded
         self._compressor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compress")
-        self._rows = TableBuilder()
-        self._waiting: deque[_Waiting] = deque()
+        self._table_builder = TableBuilder()
+        self._pending: deque[_PendingSegment] = deque()
         # New content of this run. None: it has no place in a pack yet.
-        self._added: dict[bytes, SegmentLocation | None] = {}
+        self._new_locations: dict[bytes, SegmentLocation | None] = {}
 
     @property
     def bytes_uploaded(self) -> int:
         """Total bytes of the packs that this run has added to the repository."""
         return self._uploader.bytes_uploaded
 
-    def take_over(self, database: int, row: SegmentRow, place: SegmentLocation) -> None:
+    def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Add an unchanged segment of the base."""
         content = (row.digest, row.records, row.raw_length, row.checksum)
-        self._wait(_Waiting((database, row.cluster, row.page), row.segment, content, row.stamp, place, None))
+        self._enqueue_segment(
+            _PendingSegment((database, row.cluster, row.page), row.segment, content, row.stamp, location, None)
+        )
 
-    def add(
+    def add_segment(
         self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
     ) -> bool:
         """Add a segment of `page`, which is (database number, cluster, page). Return whether its content is new."""
-        raw_digest = digest(raw)
+        raw_digest = compute_digest(raw)
         content = (raw_digest, records, len(raw), checksum)
-        place = frame = None
-        if raw_digest not in self._added:
-            place = self._known.find(raw_digest)
-            if place is None:
-                self._added[raw_digest] = None
+        location = frame = None
+        if raw_digest not in self._new_locations:
+            location = self._reusable.find_segment(raw_digest)
+            if location is None:
+                self._new_locations[raw_digest] = None
                 frame = self._compressor.submit(compress, raw)
-        self._wait(_Waiting(page, segment, content, stamp, place, frame))
+        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, frame))
         return frame is not None
 
     def finish(self, databases: Iterable[Database]) -> PageTable:
         """Return the page table after every pack that it refers to is stored."""
-        while self._waiting:
-            self._pack()
-        return self._rows.build(databases, self._uploader.finish())
+        while self._pending:
+            self._pack_next_segment()
+        return self._table_builder.build(databases, self._uploader.finish())
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
         self._compressor.shutdown(wait=True, cancel_futures=True)
         self._uploader.close()
 
-    def _wait(self, waiting: _Waiting) -> None:
-        self._waiting.append(waiting)
-        if len(self._waiting) > _MAX_WAITING:
-            self._pack()
+    def _enqueue_segment(self, pending: _PendingSegment) -> None:
+        self._pending.append(pending)
+        if len(self._pending) > _MAX_PENDING:
+            self._pack_next_segment()
 
-    def _pack(self) -> None:
-        page, segment, content, stamp, place, frame = self._waiting.popleft()
+    def _pack_next_segment(self) -> None:
+        page, segment, content, stamp, location, frame = self._pending.popleft()
         if frame is not None:
             compressed = frame.result()
-            place = SegmentLocation(*self._uploader.add(content[0], compressed, content[2]), len(compressed))
-            self._added[content[0]] = place
-        elif place is None:
-            place = self._added[content[0]]
-        if place is None:
+            location = SegmentLocation(*self._uploader.add_frame(content[0], compressed, content[2]), len(compressed))
+            self._new_locations[content[0]] = location
+        elif location is None:
+            location = self._new_locations[content[0]]
+        if location is None:
             raise AssertionError("a segment before its content")
-        self._rows.add(page, segment, content, stamp, place)
+        self._table_builder.add_row(page, segment, content, stamp, location)
 
 
-class _Waiting(NamedTuple):
+class _PendingSegment(NamedTuple):
     page: tuple[int, int, int]
     segment: int
     content: _Content
     stamp: int
     # At most one of them is set. Without either, an earlier segment in the queue has the same content.
-    place: SegmentLocation | None
+    location: SegmentLocation | None
     frame: Future[bytes] | None
 
 
 class PackUploader:
     """Keeps at most three packs in memory: one being filled, one waiting, one being uploaded.
 
-    `put` stores a pack and returns its digest.
+    `store_pack` stores a pack and returns its digest.
     """
 
-    def __init__(self, put: Callable[[PackBuilder], StoredPack]) -> None:
-        self._put = put
+    def __init__(self, store_pack: Callable[[PackBuilder], StoredPack]) -> None:
+        self._store_pack = store_pack
         self._builder = PackBuilder()
         self._digests: list[Future[bytes]] = []
         self._sizes: list[int] = []
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="upload")
+        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="upload")
         # Only the upload thread changes this.
         self.bytes_uploaded = 0
 
-    def add(self, digest: bytes, frame: bytes, raw_length: int) -> tuple[int, int]:
+    def add_frame(self, digest: bytes, frame: bytes, raw_length: int) -> tuple[int, int]:
         """Add a compressed segment to a pack. Return the number of the pack, from 0, and the offset in it.
 
         Raises:
             RepositoryFull, RepositoryUnusable, DamagedObject: an earlier pack could not be stored.
         """
-        if not self._builder.fits(frame):
-            self._send()
+        if not self._builder.has_space_for(frame):
+            self._submit_pack()
         offset = self._builder.add(digest, frame, raw_length)
         return len(self._digests), offset
 
     def finish(self) -> list[bytes]:
-        """Return the digests of all packs, by number, after they are stored. Raises the errors of `add`."""
+        """Return the digests of all packs, by number, after they are stored. Raises the errors of `add_frame`."""
         if len(self._builder):
-            self._send()
+            self._submit_pack()
         return [future.result() for future in self._digests]
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
-        self._thread.shutdown(wait=True, cancel_futures=True)
+        self._executor.shutdown(wait=True, cancel_futures=True)
 
-    def _send(self) -> None:
+    def _submit_pack(self) -> None:
         if len(self._digests) >= 2:
             self._digests[-2].result()
-        self._digests.append(self._thread.submit(self._store, self._builder))
+        self._digests.append(self._executor.submit(self._upload_pack, self._builder))
         self._builder = PackBuilder()
 
-    def _store(self, builder: PackBuilder) -> bytes:
-        stored = self._put(builder)
-        self.bytes_uploaded += stored.uploaded
-        return stored.digest
+    def _upload_pack(self, builder: PackBuilder) -> bytes:
+        stored_pack = self._store_pack(builder)
+        self.bytes_uploaded += stored_pack.uploaded_bytes
+        return stored_pack.digest
 
 
 class TableBuilder:
@@ -300,34 +308,34 @@ class TableBuilder:
         self._packs: dict[bytes | int, int] = {}
         self._rows: list[SegmentRow] = []
 
-    def add(
+    def add_row(
         self,
         page: tuple[int, int, int],
         segment: int,
         content: _Content,
         stamp: int,
-        place: SegmentLocation,
+        location: SegmentLocation,
     ) -> None:
         """Add a segment. `page` is (database number, cluster, page)."""
-        pack = self._packs.setdefault(place.pack, len(self._packs))
-        location = pack, place.offset, place.stored_length
-        self._rows.append(SegmentRow(*page, segment, *content[:3], *location, stamp, content[3]))
+        pack = self._packs.setdefault(location.pack, len(self._packs))
+        location_fields = pack, location.offset, location.stored_length
+        self._rows.append(SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3]))
 
-    def build(self, databases: Iterable[Database], uploaded: list[bytes]) -> PageTable:
-        """Return the table. `uploaded` has the digests of the packs of this run, by number."""
-        packs = [uploaded[pack] if isinstance(pack, int) else pack for pack in self._packs]
+    def build(self, databases: Iterable[Database], uploaded_digests: list[bytes]) -> PageTable:
+        """Return the table. `uploaded_digests` has the digests of the packs of this run, by number."""
+        packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
         return PageTable([TableDatabase(database.name, database.id) for database in databases], packs, self._rows)
 
 
-def database_summaries(table: PageTable) -> list[DatabaseSummary]:
+def summarise_databases(table: PageTable) -> list[DatabaseSummary]:
     """Return the totals of each database in a table."""
-    sums = [[0, 0, 0] for _ in table.databases]
+    totals_by_database = [[0, 0, 0] for _ in table.databases]
     for row in table.rows:
-        counted = sums[row.database]
-        counted[0] += row.records
-        counted[1] += 1
-        counted[2] += row.raw_length
+        totals = totals_by_database[row.database]
+        totals[0] += row.records
+        totals[1] += 1
+        totals[2] += row.raw_length
     return [
-        DatabaseSummary(database.name, database.id, *counted)
-        for database, counted in zip(table.databases, sums, strict=True)
+        DatabaseSummary(database.name, database.id, *totals)
+        for database, totals in zip(table.databases, totals_by_database, strict=True)
     ]

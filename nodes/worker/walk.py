@@ -2,7 +2,8 @@
 
 The result must match the rolling checksums of the checkpoint. If it does not, the base or a stamp may be wrong, so all
 records are read again without them. Some unchanged pages are always read, to detect damage on the disk.
-`compute_content_id` and `content_id_of` return the content id that a snapshot would have, and upload nothing.
+`compute_content_id` and `compute_store_content_id` return the content id that a snapshot would have, and upload
+nothing.
 """
 
 from __future__ import annotations
@@ -17,25 +18,25 @@ from msgspec.structs import replace
 
 from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
-from quiesce._native import segment_checksum
 from quiesce.errors import DamagedStore, UnknownDatabase
-from quiesce.snapshot import (
+from quiesce.v1.database_pb2 import Database
+from quiesce_core._native import segment_checksum
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.snapshot import (
     DATABASE_PAGE,
     ManifestPosition,
     PageTable,
     SegmentRow,
     TableDatabase,
-    content_id,
-    database_segments,
-    digest,
+    compute_digest,
+    compute_table_content_id,
+    encode_database_segments,
 )
-from quiesce.snapshot.checksums import RecordTally, Tallies, describe_differences, digest_tallies, tally_table
-from quiesce.snapshot.pages import FULL_STATE_LEVEL
-from quiesce.throttle import Throttle
-from quiesce.v1.database_pb2 import Database
+from quiesce_core.snapshot.checksums import RecordTally, Tallies, describe_differences, digest_tallies, tally_table
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
-_PLACE = struct.Struct(">QqQ")
-_ALL = 1 << 64
+_SAMPLE_KEY = struct.Struct(">QqQ")
+_HASH_RANGE = 1 << 64
 
 
 class TallyMismatch(Exception):
@@ -52,23 +53,23 @@ class CheckpointWalk:
         self,
         source: SnapshotSource,
         base: BaseSnapshot | None,
-        limit: Throttle,
+        throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
         sample: PageSample | None = None,
     ) -> None:
         self._source = source
         self._base = base
-        self._limit = limit
+        self._throttle = throttle
         self._progress = progress
         self._sample = sample
-        self._expected: Tallies = {}
+        self._expected_tallies: Tallies = {}
         self.counts = SnapshotCounts()
         # Whether the pages include the id allocation and the owners of DICTIONARY keys.
         self.full_state = source.level >= FULL_STATE_LEVEL
         # False: the records alone say which pages exist, and no page is taken from the base.
         self.trusts_stamps = True
 
-    def begin(self, log_position: ManifestPosition, names: tuple[str, ...]) -> list[Database]:
+    def begin(self, log_position: ManifestPosition, database_names: tuple[str, ...]) -> list[Database]:
         """Check the log position of the checkpoint, and return the databases to read; without names, all of them.
 
         Raises:
@@ -77,17 +78,17 @@ class CheckpointWalk:
         """
         index, term = self._source.applied
         if (index, term) != (log_position.index, log_position.term):
-            wanted = f"the log position {log_position.index}, {log_position.term}"
-            detail = f"it is at index {index}, term {term}, not at {wanted}"
+            expected_position = f"the log position {log_position.index}, {log_position.term}"
+            detail = f"it is at index {index}, term {term}, not at {expected_position}"
             raise DamagedStore(path="the checkpoint", detail=detail)
-        databases = chosen(self._source.databases(), names)
-        self._expected = {
+        databases = select_databases(self._source.list_databases(), database_names)
+        self._expected_tallies = {
             (database.name, cluster): tally
             for database in databases
-            for cluster, tally in self._source.tallies(database).items()
+            for cluster, tally in self._source.read_tallies(database).items()
         }
         if self._source.has_checksums:
-            self.counts.checksum = digest_tallies(self._expected)
+            self.counts.checksum = digest_tallies(self._expected_tallies)
         else:
             # Nothing would reveal a wrong base or a wrong stamp.
             self.trusts_stamps = False
@@ -99,97 +100,103 @@ class CheckpointWalk:
 
         Args:
             databases: the result of `begin`.
-            build_table: calls `go`, and returns the table of the segments.
+            build_table: calls `visit_pages`, and returns the table of the segments.
 
         Raises:
             TallyMismatch: the table does not match, although all records were read.
         """
         while True:
             table = build_table()
-            difference = next(describe_differences(tally_table(table), self._expected), None)
+            difference = next(describe_differences(tally_table(table), self._expected_tallies), None)
             if difference is None:
                 return table
             if not self.trusts_stamps:
                 raise TallyMismatch(difference)
             self.trusts_stamps = False
-            self.counts.restart(difference)
+            self.counts.reset_for_reread(difference)
             self._count_pages(databases)
 
     def _count_pages(self, databases: Sequence[Database]) -> None:
-        self.counts.pages_total = len(databases) + sum(1 for database in databases for _ in self._pages(database))
+        self.counts.pages_total = len(databases) + sum(1 for database in databases for _ in self._iter_pages(database))
         self._progress(self.counts)
 
-    def _pages(self, database: Database) -> Iterable[tuple[int, int, int]]:
-        return self._source.pages(database.id) if self.trusts_stamps else self._source.occupied_pages(database.id)
+    def _iter_pages(self, database: Database) -> Iterable[tuple[int, int, int]]:
+        return (
+            self._source.iter_page_stamps(database.id)
+            if self.trusts_stamps
+            else self._source.iter_occupied_pages(database.id)
+        )
 
-    def go(self, databases: Sequence[Database], segments: Segments) -> None:
-        """Pass every segment to `segments`. Raises the errors of `segments`, and DamagedStore."""
-        for number, database in enumerate(databases):
-            self._add_definition(number, database, segments)
-            for cluster, page, stamp in self._pages(database):
-                unchanged = self._unchanged(database, cluster, page, stamp)
-                if unchanged is not None:
-                    self._take_over(number, unchanged, segments)
+    def visit_pages(self, databases: Sequence[Database], sink: SegmentSink) -> None:
+        """Pass every segment to `sink`. Raises the errors of `sink`, and DamagedStore."""
+        for database_number, database in enumerate(databases):
+            self._add_definition(database_number, database, sink)
+            for cluster, page, stamp in self._iter_pages(database):
+                unchanged_segments = self._find_unchanged_segments(database, cluster, page, stamp)
+                if unchanged_segments is not None:
+                    self._reuse_page(database_number, unchanged_segments, sink)
                     continue
-                read = self._source.segments(database.id, cluster, page)
-                self._add_page((number, cluster, page), stamp, read, segments)
-                self.counts.bytes_uploaded = segments.bytes_uploaded
+                segments = self._source.iter_page_segments(database.id, cluster, page)
+                self._add_page((database_number, cluster, page), stamp, segments, sink)
+                self.counts.bytes_uploaded = sink.bytes_uploaded
 
-    def _add_definition(self, number: int, database: Database, segments: Segments) -> None:
+    def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
         """Add the pages of a database that have no records."""
         definition = Database()
         definition.CopyFrom(database)
         if not self.full_state:
             definition.ClearField("allocation")
-        self._add_page((number, DATABASE_PAGE, 0), 0, database_segments(definition), segments)
+        self._add_page((database_number, DATABASE_PAGE, 0), 0, encode_database_segments(definition), sink)
         if self.full_state:
-            for page, raw in self._source.owner_pages(database, self._count_read):
+            for page, raw in self._source.iter_owner_pages(database, self._count_bytes_read):
                 self.counts.pages_total += 1
-                self._add_page((number, DATABASE_PAGE, page), 0, [(raw, 0)], segments)
+                self._add_page((database_number, DATABASE_PAGE, page), 0, [(raw, 0)], sink)
 
-    def _count_read(self, length: int) -> None:
-        self._limit.take(length)
+    def _count_bytes_read(self, length: int) -> None:
+        self._throttle.consume(length)
         self.counts.bytes_read += length
         self._progress(self.counts)
 
-    def _unchanged(
+    def _find_unchanged_segments(
         self, database: Database, cluster: int, page: int, stamp: int
     ) -> list[tuple[SegmentRow, SegmentLocation]] | None:
         if self._base is None or not self.trusts_stamps:
             return None
-        if self._sample is not None and self._sample.takes(database.name, cluster, page):
+        if self._sample is not None and self._sample.is_page_selected(database.name, cluster, page):
             return None
-        return self._base.unchanged(database.name, database.id, cluster, page, stamp)
+        return self._base.find_unchanged_segments(database.name, database.id, cluster, page, stamp)
 
-    def _take_over(self, number: int, unchanged: list[tuple[SegmentRow, SegmentLocation]], segments: Segments) -> None:
-        for row, place in unchanged:
-            segments.take_over(number, row, place)
+    def _reuse_page(
+        self, database_number: int, unchanged_segments: list[tuple[SegmentRow, SegmentLocation]], sink: SegmentSink
+    ) -> None:
+        for row, location in unchanged_segments:
+            sink.reuse_segment(database_number, row, location)
             self.counts.records += row.records
-        self.counts.pages_reused += bool(unchanged)
-        self._page_done()
+        self.counts.pages_reused += bool(unchanged_segments)
+        self._report_page_done()
 
     def _add_page(
-        self, page: tuple[int, int, int], stamp: int, read: Iterable[tuple[bytes, int]], segments: Segments
+        self, page: tuple[int, int, int], stamp: int, segments: Iterable[tuple[bytes, int]], sink: SegmentSink
     ) -> None:
-        found = uploaded = 0
-        for segment, (raw, records) in enumerate(read):
-            self._limit.take(len(raw))
+        matched_segments = uploaded_segments = 0
+        for segment, (raw, records) in enumerate(segments):
+            self._throttle.consume(len(raw))
             checksum = b"" if page[1] == DATABASE_PAGE else segment_checksum(page[2], raw)
-            is_new = segments.add(page, segment, raw, records, stamp, checksum)
-            uploaded += is_new
-            found += not is_new
+            is_new = sink.add_segment(page, segment, raw, records, stamp, checksum)
+            uploaded_segments += is_new
+            matched_segments += not is_new
             self.counts.records += records
             self.counts.bytes_read += len(raw)
-        self.counts.pages_uploaded += bool(uploaded)
-        self.counts.pages_matched += bool(found and not uploaded)
-        self._page_done()
+        self.counts.pages_uploaded += bool(uploaded_segments)
+        self.counts.pages_matched += bool(matched_segments and not uploaded_segments)
+        self._report_page_done()
 
-    def _page_done(self) -> None:
+    def _report_page_done(self) -> None:
         self.counts.pages_done += 1
         self._progress(self.counts)
 
 
-def chosen(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
+def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
     """Return the databases with these names, or all, sorted by name.
 
     Raises:
@@ -202,7 +209,7 @@ def chosen(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
     return [by_name[name] for name in sorted(set(names) or by_name)]
 
 
-def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, names: tuple[str, ...]) -> str:
+def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, database_names: tuple[str, ...]) -> str:
     """Return the content id of the named databases, or of all if there are no names, at a log position.
 
     Raises:
@@ -210,12 +217,14 @@ def compute_content_id(walk: CheckpointWalk, log_position: ManifestPosition, nam
         DamagedStore: the checkpoint is damaged, or has another log position.
         TallyMismatch: the records do not match their checksums or counts.
     """
-    databases = walk.begin(log_position, names)
-    return content_id(walk.build_checked_table(databases, partial(_digest_table, walk, databases)))
+    databases = walk.begin(log_position, database_names)
+    return compute_table_content_id(walk.build_checked_table(databases, partial(_build_digest_table, walk, databases)))
 
 
-def content_id_of(
-    source: SnapshotSource, progress: Callable[[SnapshotCounts], None] = lambda _: None, names: tuple[str, ...] = ()
+def compute_store_content_id(
+    source: SnapshotSource,
+    progress: Callable[[SnapshotCounts], None] = lambda _: None,
+    database_names: tuple[str, ...] = (),
 ) -> str:
     """Return the content id that a snapshot of the named databases, or of all, would have at the highest level.
 
@@ -223,16 +232,18 @@ def content_id_of(
     """
     walk = CheckpointWalk(source, None, Throttle(0), progress)
     walk.full_state = True
-    return content_id(_digest_table(walk, chosen(source.databases(), names)))
+    return compute_table_content_id(
+        _build_digest_table(walk, select_databases(source.list_databases(), database_names))
+    )
 
 
-def _digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> PageTable:
-    digests = Digests()
-    walk.go(databases, digests)
-    return PageTable([TableDatabase(one.name, one.id) for one in databases], [], digests.rows)
+def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> PageTable:
+    sink = DigestSink()
+    walk.visit_pages(databases, sink)
+    return PageTable([TableDatabase(database.name, database.id) for database in databases], [], sink.rows)
 
 
-class Digests:
+class DigestSink:
     """Collects the data of each segment that the content id and the tallies depend on."""
 
     bytes_uploaded = 0
@@ -240,34 +251,34 @@ class Digests:
     def __init__(self) -> None:
         self.rows: list[SegmentRow] = []
 
-    def take_over(self, database: int, row: SegmentRow, _place: SegmentLocation) -> None:
+    def reuse_segment(self, database: int, row: SegmentRow, _location: SegmentLocation) -> None:
         """Add an unchanged segment of the base."""
         self.rows.append(replace(row, database=database))
 
-    def add(
+    def add_segment(
         self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
     ) -> bool:
         """Add a segment that was read."""
-        self.rows.append(SegmentRow(*page, segment, digest(raw), records, len(raw), 0, 0, 0, stamp, checksum))
+        self.rows.append(SegmentRow(*page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, stamp, checksum))
         return False
 
 
 class PageSample:
-    """Selects about `budget` bytes of the base's pages. The selection changes with each log position.
+    """Selects about `budget_bytes` bytes of the base's pages. The selection changes with each log position.
 
     The cost does not depend on the size of the store, and every page is selected from time to time. All replicas read
     the same pages.
     """
 
-    def __init__(self, base: BaseSnapshot | None, log_position: ManifestPosition, budget: int) -> None:
-        there = base.manifest.totals.bytes_raw if base is not None else 0
-        self._below = _ALL if there <= budget else _ALL * budget // there
-        self._index = log_position.index
+    def __init__(self, base: BaseSnapshot | None, log_position: ManifestPosition, budget_bytes: int) -> None:
+        base_bytes = base.manifest.totals.bytes_raw if base is not None else 0
+        self._hash_threshold = _HASH_RANGE if base_bytes <= budget_bytes else _HASH_RANGE * budget_bytes // base_bytes
+        self._log_index = log_position.index
 
-    def takes(self, database: str, cluster: int, page: int) -> bool:
+    def is_page_selected(self, database: str, cluster: int, page: int) -> bool:
         """Return whether a page is selected."""
-        drawn = blake3(_PLACE.pack(self._index, cluster, page) + database.encode()).digest(8)
-        return int.from_bytes(drawn, "big") < self._below
+        page_hash = blake3(_SAMPLE_KEY.pack(self._log_index, cluster, page) + database.encode()).digest(8)
+        return int.from_bytes(page_hash, "big") < self._hash_threshold
 
 
 class SnapshotSource(Protocol):
@@ -289,36 +300,36 @@ class SnapshotSource(Protocol):
     def has_checksums(self) -> bool:
         """Whether the rolling checksums cover all records."""
 
-    def databases(self) -> list[Database]:
+    def list_databases(self) -> list[Database]:
         """Return the databases, without `system`."""
 
-    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterable[tuple[int, bytes]]:
+    def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterable[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages. `on_read` gets numbers of bytes that were read for them."""
 
-    def tallies(self, database: Database) -> dict[int, RecordTally]:
+    def read_tallies(self, database: Database) -> dict[int, RecordTally]:
         """Return count and rolling checksum of each record cluster."""
 
-    def occupied_pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
+    def iter_occupied_pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
         """Yield (cluster, page, stamp) of every page that has records, in order, even if it has no stamp."""
 
-    def pages(self, database_id: int) -> Iterable[tuple[int, int, int]]:
+    def iter_page_stamps(self, database_id: int) -> Iterable[tuple[int, int, int]]:
         """Yield (cluster, page, stamp) of every page that was ever written, in order."""
 
-    def segments(self, database_id: int, cluster: int, page: int) -> Iterable[tuple[bytes, int]]:
+    def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterable[tuple[bytes, int]]:
         """Yield the segments of a page as (bytes, number of records)."""
 
 
-class Segments(Protocol):
+class SegmentSink(Protocol):
     """Receives the segments of a checkpoint."""
 
     @property
     def bytes_uploaded(self) -> int:
         """Total bytes that were uploaded for these segments."""
 
-    def take_over(self, database: int, row: SegmentRow, place: SegmentLocation) -> None:
+    def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Receive an unchanged segment of the base."""
 
-    def add(
+    def add_segment(
         self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
     ) -> bool:
         """Receive a segment that was read. Return whether its content is new."""

@@ -5,7 +5,6 @@ and retries it. The library never imports the daemons, and raises only the error
 """
 
 from quiesce.client.admin import Admin, AuditLog, Users
-from quiesce.client.answers import BlockingScan, Found, Lookup, Matches, Scan, Written, WrittenRecord
 from quiesce.client.blocking import (
     BlockingAdmin,
     BlockingAuditLog,
@@ -19,6 +18,7 @@ from quiesce.client.blocking import (
 )
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator import Backups, Drills, Policies, Retention, Snapshots, Transfers
+from quiesce.client.results import BlockingScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
 
 __all__ = [
     "Admin",
@@ -36,8 +36,8 @@ __all__ = [
     "BlockingUsers",
     "Client",
     "Drills",
-    "Found",
-    "Lookup",
+    "GetResult",
+    "LookupResult",
     "Matches",
     "Policies",
     "Retention",
@@ -45,6 +45,6 @@ __all__ = [
     "Snapshots",
     "Transfers",
     "Users",
-    "Written",
+    "WriteResult",
     "WrittenRecord",
 ]

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.addresses import client_address
+from quiesce.addresses import to_client_address
 from quiesce.audit import check_chain, check_copies
-from quiesce.client.calls import Calls, Repetition
-from quiesce.client.connections import Answer, Connection, Request, call, read
+from quiesce.client.calls import CallDispatcher, Idempotency
+from quiesce.client.connections import Connection, Request, Response, call_unary, read_stream
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
@@ -55,16 +55,16 @@ STREAM_IDLE_S = 60.0
 class Admin:
     """Calls for operators and the coordinator. Use it as `AsyncClient.admin`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
 
     async def members(self) -> MemberList:
         """Return the members, the leader's id (0: unknown) and the cluster's id."""
-        answer = await self._calls.ask(
+        member_list = await self._calls.call_any_node(
             lambda node: node.node.ListMembers, node_pb2.ListMembersRequest(), "asking for the members"
         )
-        self._calls.discovery.take(answer)
-        return answer
+        self._calls.discovery.update_members(member_list)
+        return member_list
 
     async def add_node(self, node_id: int, address: str) -> MemberList:
         """Add a node, which must be started with `--join`. It gets the log, but no vote until it is promoted.
@@ -76,8 +76,8 @@ class Admin:
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.message(node_pb2.AddNodeRequest, node_id=node_id, address=address)
-        return await self._change("adding the node", lambda node: node.node.AddNode, request)
+        request = arguments.build_message(node_pb2.AddNodeRequest, node_id=node_id, address=address)
+        return await self._change_membership("adding the node", lambda node: node.node.AddNode, request)
 
     async def promote_node(self, node_id: int) -> MemberList:
         """Give a node a vote after it has caught up. Nothing changes if the node votes already.
@@ -87,8 +87,8 @@ class Admin:
             MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of votes.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.message(node_pb2.PromoteNodeRequest, node_id=node_id)
-        return await self._change("promoting the node", lambda node: node.node.PromoteNode, request)
+        request = arguments.build_message(node_pb2.PromoteNodeRequest, node_id=node_id)
+        return await self._change_membership("promoting the node", lambda node: node.node.PromoteNode, request)
 
     async def remove_node(self, node_id: int, *, force: bool = False) -> MemberList:
         """Remove a node permanently. Nothing changes if it is removed already. A leader first hands leadership over.
@@ -99,8 +99,8 @@ class Admin:
                 cluster could not lose another node without it; `force` removes it anyway.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.message(node_pb2.RemoveNodeRequest, node_id=node_id, force=force)
-        return await self._change("removing the node", lambda node: node.node.RemoveNode, request)
+        request = arguments.build_message(node_pb2.RemoveNodeRequest, node_id=node_id, force=force)
+        return await self._change_membership("removing the node", lambda node: node.node.RemoveNode, request)
 
     async def change_node_address(self, node_id: int, address: str) -> MemberList:
         """Change the address of a node.
@@ -109,8 +109,8 @@ class Admin:
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.message(node_pb2.ChangeNodeAddressRequest, node_id=node_id, address=address)
-        return await self._change("changing the address", lambda node: node.node.ChangeNodeAddress, request)
+        request = arguments.build_message(node_pb2.ChangeNodeAddressRequest, node_id=node_id, address=address)
+        return await self._change_membership("changing the address", lambda node: node.node.ChangeNodeAddress, request)
 
     async def hold_level(self, held: bool) -> ClusterLevel:
         """Hold the level of the cluster, or let it rise again. Return the level.
@@ -119,18 +119,20 @@ class Admin:
             LevelTooLow: the cluster still has the level of version 0.1.0, which cannot be held.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.message(node_pb2.HoldLevelRequest, held=held)
-        return await self._calls.change(lambda node: node.node.HoldLevel, request, "holding the level", Repetition.SAME)
+        request = arguments.build_message(node_pb2.HoldLevelRequest, held=held)
+        return await self._calls.call_leader(
+            lambda node: node.node.HoldLevel, request, "holding the level", Idempotency.IDEMPOTENT
+        )
 
-    async def _change(
+    async def _change_membership(
         self,
         operation: str,
-        select: Callable[[Connection], UnaryUnaryMultiCallable[Request, MemberList]],
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, MemberList]],
         request: Request,
     ) -> MemberList:
-        answer = await self._calls.change(select, request, operation, Repetition.SAME)
-        self._calls.discovery.take(answer)
-        return answer
+        member_list = await self._calls.call_leader(select_method, request, operation, Idempotency.IDEMPOTENT)
+        self._calls.discovery.update_members(member_list)
+        return member_list
 
     async def status(self, node: int | str, *, timeout_s: float | None = None) -> NodeStatus:
         """Return the state of one node, given its id or its address. An address may belong to any cluster.
@@ -138,9 +140,9 @@ class Admin:
         Raises:
             UnknownNode: the cluster has no node with this id.
         """
-        address = client_address(node) if isinstance(node, str) else await self._address(node)
-        return await call(
-            self._calls.connections.to(address).node.GetStatus,
+        address = to_client_address(node) if isinstance(node, str) else await self._resolve_node_address(node)
+        return await call_unary(
+            self._calls.connections.get_connection(address).node.GetStatus,
             node_pb2.GetStatusRequest(),
             address=address,
             operation="asking for the status",
@@ -153,13 +155,13 @@ class Admin:
         """Return each member with its state or its error, by node id. Each node has `timeout_s` seconds to answer."""
         members = sorted((await self.members()).members, key=lambda member: member.node_id)
 
-        async def ask(member: Member) -> NodeStatus | QuiesceError:
+        async def fetch_status(member: Member) -> NodeStatus | QuiesceError:
             try:
                 return await self.status(member.address, timeout_s=timeout_s)
             except QuiesceError as error:
                 return error
 
-        return list(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+        return list(zip(members, await asyncio.gather(*map(fetch_status, members)), strict=True))
 
     async def drain(
         self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False, soft: bool = False
@@ -173,7 +175,7 @@ class Admin:
             LeaseInUse, ClusterDegraded, UnknownNode, LevelTooLow: the lease was refused.
             OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             node_pb2.DrainRequest,
             node_id=node_id,
             owner=owner,
@@ -182,7 +184,9 @@ class Admin:
             keep_serving=keep_serving,
             soft=soft,
         )
-        return await self._calls.change(lambda node: node.node.Drain, request, "the drain", Repetition.TWICE)
+        return await self._calls.call_leader(
+            lambda node: node.node.Drain, request, "the drain", Idempotency.NOT_IDEMPOTENT
+        )
 
     async def renew_drain(self, epoch: int, ttl_ms: int, *, fence: int = 0, keep_serving: bool = False) -> ReplicaLease:
         """Extend a lease to `ttl_ms` milliseconds from now. With `keep_serving` the node returns to service now.
@@ -193,11 +197,11 @@ class Admin:
         Raises:
             LeaseLost: the lease has ended, or another owner has taken it over.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             node_pb2.RenewDrainRequest, epoch=epoch, ttl_ms=ttl_ms, fence=fence, keep_serving=keep_serving
         )
-        return await self._calls.change(
-            lambda node: node.node.RenewDrain, request, "renewing the lease", Repetition.SAME
+        return await self._calls.call_leader(
+            lambda node: node.node.RenewDrain, request, "renewing the lease", Idempotency.IDEMPOTENT
         )
 
     async def move_drain(
@@ -211,7 +215,7 @@ class Admin:
             LeaseLost: the lease has ended, or another owner has taken it over.
             ClusterDegraded, UnknownNode: the cluster cannot spare the other node.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             node_pb2.RenewDrainRequest,
             epoch=epoch,
             ttl_ms=ttl_ms,
@@ -219,19 +223,23 @@ class Admin:
             move_to=node_id,
             keep_serving=keep_serving,
         )
-        return await self._calls.change(lambda node: node.node.RenewDrain, request, "moving the lease", Repetition.SAME)
+        return await self._calls.call_leader(
+            lambda node: node.node.RenewDrain, request, "moving the lease", Idempotency.IDEMPOTENT
+        )
 
     async def take_over_drain(self, epoch: int, ttl_ms: int, owner: str) -> ReplicaLease:
         """Become the owner of a lease. The former owner is refused from now on. LeaseLost if the lease has ended."""
-        request = arguments.message(node_pb2.RenewDrainRequest, epoch=epoch, ttl_ms=ttl_ms, take_over_as=owner)
-        return await self._calls.change(
-            lambda node: node.node.RenewDrain, request, "taking over the lease", Repetition.SAME
+        request = arguments.build_message(node_pb2.RenewDrainRequest, epoch=epoch, ttl_ms=ttl_ms, take_over_as=owner)
+        return await self._calls.call_leader(
+            lambda node: node.node.RenewDrain, request, "taking over the lease", Idempotency.IDEMPOTENT
         )
 
     async def undrain(self, epoch: int, *, fence: int = 0) -> None:
         """Release a lease. This is no error if the lease has ended. LeaseLost if another owner has taken it over."""
-        request = arguments.message(node_pb2.UndrainRequest, epoch=epoch, fence=fence)
-        await self._calls.change(lambda node: node.node.Undrain, request, "releasing the lease", Repetition.SAME)
+        request = arguments.build_message(node_pb2.UndrainRequest, epoch=epoch, fence=fence)
+        await self._calls.call_leader(
+            lambda node: node.node.Undrain, request, "releasing the lease", Idempotency.IDEMPOTENT
+        )
 
     async def checkpoint(self, epoch: int, *, fence: int = 0, verify: bool = False) -> CheckpointPosition:
         """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
@@ -245,8 +253,10 @@ class Admin:
             LeaseLost: the lease of this epoch has ended.
             OutcomeUnknown: the answer was lost, so the log position is unknown.
         """
-        request = arguments.message(node_pb2.CheckpointRequest, epoch=epoch, fence=fence, verify=verify)
-        return await self._calls.change(lambda node: node.node.Checkpoint, request, "the checkpoint", Repetition.TWICE)
+        request = arguments.build_message(node_pb2.CheckpointRequest, epoch=epoch, fence=fence, verify=verify)
+        return await self._calls.call_leader(
+            lambda node: node.node.Checkpoint, request, "the checkpoint", Idempotency.NOT_IDEMPOTENT
+        )
 
     async def check_repository(
         self,
@@ -262,8 +272,10 @@ class Admin:
             NodeCannotWrite: it cannot. The error says why.
             InvalidRequest: the version of the node is too old for this call.
         """
-        request = arguments.message(node_pb2.CheckRepositoryRequest, repository=repository, protection=protection)
-        await self._on(node_id, lambda node: node.node.CheckRepository, request, "checking the repository", timeout_s)
+        request = arguments.build_message(node_pb2.CheckRepositoryRequest, repository=repository, protection=protection)
+        await self._call_node(
+            node_id, lambda node: node.node.CheckRepository, request, "checking the repository", timeout_s
+        )
 
     def take_snapshot(
         self, node_id: int, request: TakeSnapshotRequest, *, idle_s: float = STREAM_IDLE_S
@@ -275,7 +287,7 @@ class Admin:
             request: what to write, and the target repository.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream(node_id, lambda node: node.node.TakeSnapshot, request, "the snapshot", idle_s)
+        return self._stream_from_node(node_id, lambda node: node.node.TakeSnapshot, request, "the snapshot", idle_s)
 
     def compute_content_id(
         self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
@@ -289,7 +301,7 @@ class Admin:
             request: the epoch of the checkpoint, and the repository with the latest snapshot.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream(
+        return self._stream_from_node(
             node_id, lambda node: node.node.ComputeContentId, request, "computing the content id", idle_s
         )
 
@@ -301,14 +313,18 @@ class Admin:
             ClusterDegraded: no voter would be left to serve reads.
         """
         operation = "recording the verification"
-        await self._calls.change(lambda node: node.node.RecordVerification, request, operation, Repetition.SAME)
+        await self._calls.call_leader(
+            lambda node: node.node.RecordVerification, request, operation, Idempotency.IDEMPOTENT
+        )
 
     async def delete_checkpoint(self, node_id: int, epoch: int, *, fence: int = 0) -> None:
         """Remove a checkpoint from a node. LeaseLost if another owner has taken over the lease of the checkpoint."""
-        request = arguments.message(node_pb2.DeleteCheckpointRequest, epoch=epoch, fence=fence)
-        await self._on(node_id, lambda node: node.node.DeleteCheckpoint, request, "deleting the checkpoint")
+        request = arguments.build_message(node_pb2.DeleteCheckpointRequest, epoch=epoch, fence=fence)
+        await self._call_node(node_id, lambda node: node.node.DeleteCheckpoint, request, "deleting the checkpoint")
 
-    async def client_latency(self, node_id: int, *, since: int = 0, timeout_s: float = 2.0) -> GetClientLatencyResponse:
+    async def get_client_latency(
+        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
+    ) -> GetClientLatencyResponse:
         """Return the latencies of client calls on a node in the last ten seconds.
 
         `since` is `second` of an earlier answer. Only the seconds after it are included.
@@ -316,8 +332,8 @@ class Admin:
         Raises:
             InvalidRequest: the version of the node is too old for this call.
         """
-        request = arguments.message(latency_pb2.GetClientLatencyRequest, since=since)
-        return await self._on(
+        request = arguments.build_message(latency_pb2.GetClientLatencyRequest, since=since)
+        return await self._call_node(
             node_id, lambda node: node.node.GetClientLatency, request, "asking for the latency", timeout_s
         )
 
@@ -330,73 +346,80 @@ class Admin:
             LeaseLost: the lease of this epoch has ended, or another owner has taken it over.
             InvalidRequest: the version of the node is too old for this call.
         """
-        request = arguments.message(latency_pb2.SetWorkerRateRequest, epoch=epoch, fence=fence, rate_limit=rate_limit)
-        answer = await self._on(
+        request = arguments.build_message(
+            latency_pb2.SetWorkerRateRequest, epoch=epoch, fence=fence, rate_limit=rate_limit
+        )
+        response = await self._call_node(
             node_id, lambda node: node.node.SetWorkerRate, request, "setting the rate of workers", timeout_s
         )
-        return answer.workers
+        return response.workers
 
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
         """Make another node the leader, and return its id. With 0 it is the most up-to-date follower."""
-        request = arguments.message(node_pb2.TransferLeadershipRequest, to_node_id=to_node_id)
+        request = arguments.build_message(node_pb2.TransferLeadershipRequest, to_node_id=to_node_id)
         # With a named node, a second attempt finds the transfer done. Without one, it would move leadership again.
-        effect = Repetition.SAME if to_node_id else Repetition.TWICE
-        answer = await self._calls.change(
-            lambda node: node.node.TransferLeadership, request, "the transfer of leadership", effect
+        idempotency = Idempotency.IDEMPOTENT if to_node_id else Idempotency.NOT_IDEMPOTENT
+        response = await self._calls.call_leader(
+            lambda node: node.node.TransferLeadership, request, "the transfer of leadership", idempotency
         )
-        return answer.leader_id
+        return response.leader_id
 
     def restore_node(
         self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into a node that was started for a restore. The node then joins the new cluster."""
-        address = client_address(address)
+        address = to_client_address(address)
         connections = self._calls.connections
-        return read(
-            connections.to(address).node.Restore,
+        return read_stream(
+            connections.get_connection(address).node.Restore,
             request,
             address=address,
             operation="the restore",
-            first_s=idle_s,
-            idle_s=idle_s,
+            first_timeout_s=idle_s,
+            idle_timeout_s=idle_s,
             credentials=connections.credentials,
         )
 
-    async def _on(
+    async def _call_node(
         self,
         node_id: int,
-        select: Callable[[Connection], UnaryUnaryMultiCallable[Request, Answer]],
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         timeout_s: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Call one node, given its id."""
-        address = await self._address(node_id)
-        return await self._calls.connections.call(
-            address, select, request, operation, timeout_s or self._calls.timeout_s
+        address = await self._resolve_node_address(node_id)
+        return await self._calls.connections.call_unary(
+            address, select_method, request, operation, timeout_s or self._calls.timeout_s
         )
 
-    async def _stream(
+    async def _stream_from_node(
         self,
         node_id: int,
-        select: Callable[[Connection], UnaryStreamMultiCallable[Request, Answer]],
+        select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         idle_s: float,
-    ) -> AsyncGenerator[Answer, None]:
+    ) -> AsyncGenerator[Response, None]:
         """Read a stream from one node, given its id."""
-        answers = self._calls.connections.read(
-            await self._address(node_id), select, request, operation, first_s=idle_s, idle_s=idle_s
+        responses = self._calls.connections.read_stream(
+            await self._resolve_node_address(node_id),
+            select_method,
+            request,
+            operation,
+            first_timeout_s=idle_s,
+            idle_timeout_s=idle_s,
         )
-        async with contextlib.aclosing(answers):
-            async for answer in answers:
-                yield answer
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                yield response
 
-    async def _address(self, node_id: int) -> str:
-        members = self._calls.routing.members
+    async def _resolve_node_address(self, node_id: int) -> str:
+        members = self._calls.router.members
         if node_id not in members:
-            answer = await self.members()
-            members = {member.node_id: member.address for member in answer.members}
+            member_list = await self.members()
+            members = {member.node_id: member.address for member in member_list.members}
         if node_id not in members:
             raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
         return members[node_id]
@@ -405,7 +428,7 @@ class Admin:
 class Users:
     """Log-in, users and tokens. Use it as `AsyncClient.users`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
 
     async def log_in(self, name: str, password: str) -> Token:
@@ -415,25 +438,25 @@ class Users:
             LogInFailed: the user does not exist, is locked, or has another password.
             TooManyLogIns: there were too many attempts.
         """
-        request = arguments.message(access_pb2.LogInRequest, name=name, password=password)
+        request = arguments.build_message(access_pb2.LogInRequest, name=name, password=password)
         # Only users may ask for the members. So ask the nodes that the caller has named, which name the leader.
-        addresses = deque(self._calls.routing.seeds)
-        attempts = self._calls.attempts("the log-in", Repetition.SAME)
+        addresses = deque(self._calls.router.seeds)
+        attempts = self._calls.new_retry_state("the log-in", Idempotency.IDEMPOTENT)
         while True:
-            address, limit_s = addresses[0], attempts.start(time.monotonic())
+            address, timeout_s = addresses[0], attempts.start_attempt(time.monotonic())
             try:
-                return await self._calls.connections.call(
-                    address, lambda node: node.users.LogIn, request, "the log-in", limit_s
+                return await self._calls.connections.call_unary(
+                    address, lambda node: node.users.LogIn, request, "the log-in", timeout_s
                 )
             except QuiesceError as error:
-                if not attempts.learn(self._calls.routing, address, error, time.monotonic()):
+                if not attempts.record_failure(self._calls.router, address, error, time.monotonic()):
                     raise
                 leader = error.fields.get("leader_address") if isinstance(error, NotLeader) else None
             if leader is not None and leader != address:
                 addresses.appendleft(leader)
             else:
                 addresses.rotate(-1)
-                await attempts.pause()
+                await attempts.back_off()
 
     async def who_am_i(self, token: str = "") -> User:
         """Return the user of a token (default: of the caller). Only coordinators may ask for other tokens.
@@ -441,8 +464,8 @@ class Users:
         Raises:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
         """
-        request = arguments.message(access_pb2.WhoAmIRequest, token=token)
-        return await self._calls.ask(lambda node: node.users.WhoAmI, request, "asking for the user")
+        request = arguments.build_message(access_pb2.WhoAmIRequest, token=token)
+        return await self._calls.call_any_node(lambda node: node.users.WhoAmI, request, "asking for the user")
 
     async def create(
         self,
@@ -463,10 +486,12 @@ class Users:
         Raises:
             UserExists: there is a user with this name.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             access_pb2.CreateUserRequest, name=name, password=password, roles=roles, databases=databases
         )
-        return await self._calls.change(lambda node: node.users.Create, request, "creating the user", Repetition.TWICE)
+        return await self._calls.call_leader(
+            lambda node: node.users.Create, request, "creating the user", Idempotency.NOT_IDEMPOTENT
+        )
 
     async def update(
         self,
@@ -481,15 +506,17 @@ class Users:
         Raises:
             UnknownUser: there is no such user.
         """
-        given: dict[str, Any] = {"roles": roles, "databases": databases, "locked": locked}
-        changed = {field: value for field, value in given.items() if value is not None}
-        request = arguments.message(
+        values: dict[str, Any] = {"roles": roles, "databases": databases, "locked": locked}
+        changed = {field: value for field, value in values.items() if value is not None}
+        request = arguments.build_message(
             access_pb2.UpdateUserRequest,
             name=name,
-            user=arguments.message(User, **changed),
+            user=arguments.build_message(User, **changed),
             fields=FieldMask(paths=sorted(changed)),
         )
-        return await self._calls.change(lambda node: node.users.Update, request, "changing the user", Repetition.SAME)
+        return await self._calls.call_leader(
+            lambda node: node.users.Update, request, "changing the user", Idempotency.IDEMPOTENT
+        )
 
     async def set_password(self, name: str, password: str, *, old_password: str = "") -> User:
         """Change a password, and end all tokens of the user.
@@ -498,35 +525,39 @@ class Users:
             UnknownUser: there is no such user.
             LogInFailed: it is the caller's own password, and `old_password` is wrong.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             access_pb2.SetPasswordRequest, name=name, password=password, old_password=old_password
         )
-        return await self._calls.change(
-            lambda node: node.users.SetPassword, request, "changing the password", Repetition.TWICE
+        return await self._calls.call_leader(
+            lambda node: node.users.SetPassword, request, "changing the password", Idempotency.NOT_IDEMPOTENT
         )
 
     async def delete(self, name: str) -> None:
         """Delete a user and its tokens. Raises UnknownUser."""
-        request = arguments.message(access_pb2.DeleteUserRequest, name=name)
-        await self._calls.change(lambda node: node.users.Delete, request, "deleting the user", Repetition.TWICE)
+        request = arguments.build_message(access_pb2.DeleteUserRequest, name=name)
+        await self._calls.call_leader(
+            lambda node: node.users.Delete, request, "deleting the user", Idempotency.NOT_IDEMPOTENT
+        )
 
     async def list(self) -> builtins.list[User]:
         """Return all users with their tokens, by name."""
-        request, found = access_pb2.ListUsersRequest(max_response_bytes=MESSAGE_BYTES), builtins.list[User]()
+        request, users = access_pb2.ListUsersRequest(max_response_bytes=MESSAGE_BYTES), builtins.list[User]()
         while True:
-            answer = await self._calls.change(
-                lambda node: node.users.List, request, "listing the users", Repetition.NONE
+            response = await self._calls.call_leader(
+                lambda node: node.users.List, request, "listing the users", Idempotency.READ_ONLY
             )
-            found += answer.users
-            if not answer.next_page_token:
-                return found
-            request.page_token = answer.next_page_token
+            users += response.users
+            if not response.next_page_token:
+                return users
+            request.page_token = response.next_page_token
 
     async def create_token(self, user: str, *, description: str = "", ttl_ms: int = 0) -> Token:
         """Create a token for a program. It expires after `ttl_ms` milliseconds; 0: never. Raises UnknownUser."""
-        request = arguments.message(access_pb2.CreateTokenRequest, user=user, description=description, ttl_ms=ttl_ms)
-        return await self._calls.change(
-            lambda node: node.users.CreateToken, request, "creating the token", Repetition.SAME
+        request = arguments.build_message(
+            access_pb2.CreateTokenRequest, user=user, description=description, ttl_ms=ttl_ms
+        )
+        return await self._calls.call_leader(
+            lambda node: node.users.CreateToken, request, "creating the token", Idempotency.IDEMPOTENT
         )
 
     async def revoke_tokens(self, user: str = "", token_id: str = "") -> None:
@@ -539,26 +570,28 @@ class Users:
         Raises:
             UnknownUser, UnknownToken: there is no such user or token.
         """
-        request = arguments.message(access_pb2.RevokeTokensRequest, user=user, id=token_id)
-        await self._calls.change(lambda node: node.users.RevokeTokens, request, "revoking tokens", Repetition.TWICE)
+        request = arguments.build_message(access_pb2.RevokeTokensRequest, user=user, id=token_id)
+        await self._calls.call_leader(
+            lambda node: node.users.RevokeTokens, request, "revoking tokens", Idempotency.NOT_IDEMPOTENT
+        )
 
 
 _CHAINS = (AUDIT_CHAIN_CALLS, AUDIT_CHAIN_ACCESS)
-_READING = "reading the audit log"
+_READ_OPERATION = "reading the audit log"
 
 
 class AuditLog:
     """Who did what. Use it as `AsyncClient.audit`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
 
-    async def entries(self, *, since_ms: int = 0) -> list[AuditEntry]:
+    async def list_entries(self, *, since_ms: int = 0) -> list[AuditEntry]:
         """Return the entries since a time in Unix milliseconds, the newest last."""
-        found = list[AuditEntry]()
+        entries = list[AuditEntry]()
         for chain in _CHAINS:
-            found += (await self._read(chain, since_ms))[0]
-        return sorted((entry for entry in found if entry.time_ms >= since_ms), key=lambda entry: entry.time_ms)
+            entries += (await self._read_audit_chain(chain, since_ms))[0]
+        return sorted((entry for entry in entries if entry.time_ms >= since_ms), key=lambda entry: entry.time_ms)
 
     async def verify(self) -> tuple[list[AuditEntry], list[int]]:
         """Check that no entry is missing or changed on any node.
@@ -568,36 +601,36 @@ class AuditLog:
         Raises:
             AuditLogChanged: an entry is missing or changed, or two nodes have different entries.
         """
-        copies, silent, failure = dict[int, list[AuditEntry]](), list[int](), None
+        copies, unreachable_ids, failure = dict[int, list[AuditEntry]](), list[int](), None
         for member in (await Admin(self._calls).members()).members:
             try:
-                copies[member.node_id] = await self._checked(member.address)
+                copies[member.node_id] = await self._read_verified_entries(member.address)
             except AuditLogChanged as error:
                 raise AuditLogChanged(detail=f"on node {member.node_id}, {error.fields['detail']}") from None
             except QuiesceError as error:
-                silent.append(member.node_id)
+                unreachable_ids.append(member.node_id)
                 failure = error
         if not copies and failure is not None:
             raise failure
         check_copies(copies)
-        return max(copies.values(), key=len), silent
+        return max(copies.values(), key=len), unreachable_ids
 
     async def append(self, request: AppendAuditEntriesRequest) -> None:
         """Add entries. Only daemons may do this."""
-        await self._calls.change(
-            lambda node: node.audit.Append, request, "recording entries of the audit log", Repetition.SAME
+        await self._calls.call_leader(
+            lambda node: node.audit.Append, request, "recording entries of the audit log", Idempotency.IDEMPOTENT
         )
 
-    async def _checked(self, address: str) -> list[AuditEntry]:
+    async def _read_verified_entries(self, address: str) -> list[AuditEntry]:
         """Return the entries of one node, after a check of their chains."""
-        found = list[AuditEntry]()
+        verified_entries = list[AuditEntry]()
         for chain in _CHAINS:
-            entries, state = await self._read(chain, 0, address)
+            entries, state = await self._read_audit_chain(chain, 0, address)
             check_chain(entries, state)
-            found += entries
-        return found
+            verified_entries += entries
+        return verified_entries
 
-    async def _read(
+    async def _read_audit_chain(
         self, chain: AuditChain.ValueType, since_ms: int, address: str = ""
     ) -> tuple[list[AuditEntry], AuditChainState]:
         """Return the end of a chain, and where the chain begins and ends. Without an address, any node may answer."""
@@ -605,16 +638,16 @@ class AuditLog:
         state = None
         while True:
             if address:
-                answer = await self._calls.connections.call(
-                    address, lambda node: node.audit.List, request, _READING, self._calls.timeout_s
+                response = await self._calls.connections.call_unary(
+                    address, lambda node: node.audit.List, request, _READ_OPERATION, self._calls.timeout_s
                 )
             else:
-                answer = await self._calls.ask(lambda node: node.audit.List, request, _READING)
+                response = await self._calls.call_any_node(lambda node: node.audit.List, request, _READ_OPERATION)
             # The newest entry belongs to the first page. The oldest ones may be deleted meanwhile.
-            state = state or answer.state
-            state.deleted_through = answer.state.deleted_through
-            if answer.entries:
-                pages.append(list(answer.entries))
-                request.before = answer.entries[0].number
-            if not answer.entries or answer.entries[0].recorded_ms < since_ms:
+            state = state or response.state
+            state.deleted_through = response.state.deleted_through
+            if response.entries:
+                pages.append(list(response.entries))
+                request.before = response.entries[0].number
+            if not response.entries or response.entries[0].recorded_ms < since_ms:
                 return [entry for page in reversed(pages) for entry in page], state

@@ -9,26 +9,26 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from quiesce.client.admin import Admin, AuditLog, Users
-from quiesce.client.answers import BlockingScan, Scan
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator import Backups, CoordinatorClient, Drills, Policies, Retention, Snapshots
 from quiesce.client.record_change import ChangeFunction, RecordChange
+from quiesce.client.results import BlockingScan, Scan
 from quiesce.records import RID, Record
 
 if TYPE_CHECKING:
-    from quiesce.sql.execution import ChangingStatement, CommandResult
+    from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
 
 
-class _Closes(Protocol):
+class _AsyncClosable(Protocol):
     async def close(self) -> None: ...
 
 
-Twin = TypeVar("Twin")
-Closing = TypeVar("Closing", bound=_Closes)
-CoordinatorTwin = TypeVar("CoordinatorTwin", bound=CoordinatorClient[Any])
+AsyncClientT = TypeVar("AsyncClientT")
+ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
+CoordinatorClientT = TypeVar("CoordinatorClientT", bound=CoordinatorClient[Any])
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
@@ -51,10 +51,10 @@ class _ClientLoop(asyncio.SelectorEventLoop):
             return asyncio.Handle(callback, args, self, context)
 
 
-def run_coroutine(work: Coroutine[Any, Any, Result]) -> Result:
+def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine like `asyncio.run`. Use this for an asynchronous client while other clients are open."""
     with asyncio.Runner(loop_factory=_ClientLoop) as runner:
-        return runner.run(work)
+        return runner.run(coroutine)
 
 
 class LoopThread:
@@ -65,12 +65,12 @@ class LoopThread:
         self._thread = threading.Thread(target=self._loop.run_forever, name="quiesce-client", daemon=True)
         self._thread.start()
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop, and wait for its result."""
         if not self._thread.is_alive():
-            work.close()
+            coroutine.close()
             raise RuntimeError("the client is closed")
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()
         except BaseException:
@@ -78,12 +78,12 @@ class LoopThread:
             future.cancel()
             raise
 
-    def start(self, work: Coroutine[Any, Any, object]) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine in the loop, and do not wait. After the client is closed, do nothing."""
         if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(work, self._loop)
+            asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         else:
-            work.close()
+            coroutine.close()
 
     def close(self) -> None:
         """Stop the loop and its thread."""
@@ -99,60 +99,64 @@ class LoopThread:
         return self._thread.is_alive()
 
 
-class Blocking(Generic[Twin]):
+class Blocking(Generic[AsyncClientT]):
     """The base of all blocking clients: the asynchronous client, and the loop in which it runs."""
 
-    def __init__(self, loop: LoopThread, twin: Twin) -> None:
+    def __init__(self, loop: LoopThread, async_client: AsyncClientT) -> None:
         self._thread = loop
-        self._twin = twin
+        self._async_client = async_client
 
 
-def waits(
-    method: Callable[Concatenate[Twin, Parameters], Awaitable[Result]],
-) -> Callable[Concatenate[Blocking[Twin], Parameters], Result]:
+def make_blocking_method(
+    method: Callable[Concatenate[AsyncClientT, Parameters], Awaitable[Result]],
+) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Result]:
     """Return the blocking form of an asynchronous method."""
 
-    def blocking(self: Blocking[Twin], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        async def run() -> Result:
-            return await method(self._twin, *args, **kwargs)
+    def call_blocking(self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+        async def await_method() -> Result:
+            return await method(self._async_client, *args, **kwargs)
 
-        return self._thread.run(run())
+        return self._thread.run(await_method())
 
-    blocking.__name__, blocking.__doc__ = method.__name__, method.__doc__
-    return blocking
+    call_blocking.__name__, call_blocking.__doc__ = method.__name__, method.__doc__
+    return call_blocking
 
 
-def iterates(
-    method: Callable[Concatenate[Twin, Parameters], AsyncIterator[Result]],
-) -> Callable[Concatenate[Blocking[Twin], Parameters], Iterator[Result]]:
+def make_blocking_iterator(
+    method: Callable[Concatenate[AsyncClientT, Parameters], AsyncIterator[Result]],
+) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Iterator[Result]]:
     """Return the blocking form of a method that yields a stream."""
 
-    def blocking(self: Blocking[Twin], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Iterator[Result]:
-        return _iterate(self._thread, method(self._twin, *args, **kwargs))
+    def iterate_blocking(
+        self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+    ) -> Iterator[Result]:
+        return _iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs))
 
-    blocking.__name__, blocking.__doc__ = method.__name__, method.__doc__
-    return blocking
+    iterate_blocking.__name__, iterate_blocking.__doc__ = method.__name__, method.__doc__
+    return iterate_blocking
 
 
-def scans(
-    method: Callable[Concatenate[Twin, Parameters], Scan],
-) -> Callable[Concatenate[Blocking[Twin], Parameters], BlockingScan]:
+def make_blocking_scan(
+    method: Callable[Concatenate[AsyncClientT, Parameters], Scan],
+) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], BlockingScan]:
     """Return the blocking form of a method that scans. Each batch, not each record, takes a step in the loop."""
 
-    def blocking(self: Blocking[Twin], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> BlockingScan:
-        return BlockingScan(_iterate(self._thread, method(self._twin, *args, **kwargs).batches))
+    def scan_blocking(
+        self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+    ) -> BlockingScan:
+        return BlockingScan(_iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs).batches))
 
-    blocking.__name__, blocking.__doc__ = method.__name__, method.__doc__
-    return blocking
+    scan_blocking.__name__, scan_blocking.__doc__ = method.__name__, method.__doc__
+    return scan_blocking
 
 
-def _iterate(thread: LoopThread, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
+def _iterate_async_stream(thread: LoopThread, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
     """Yield the items of an asynchronous stream."""
 
-    async def step() -> Result:
+    async def read_next_item() -> Result:
         return await anext(stream)
 
-    async def end() -> None:
+    async def close_stream() -> None:
         # After Ctrl-C the cancelled step may still be running, and a running generator cannot be closed.
         while getattr(stream, "ag_running", False):  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
@@ -163,27 +167,27 @@ def _iterate(thread: LoopThread, stream: AsyncIterator[Result]) -> Generator[Res
     try:
         while True:
             try:
-                item = thread.run(step())
+                item = thread.run(read_next_item())
             except StopAsyncIteration:
                 return
             yield item
     finally:
         if thread.alive:
-            thread.run(end())
+            thread.run(close_stream())
 
 
-class BlockingClient(Blocking[Closing]):
+class BlockingClient(Blocking[ClosableT]):
     """A blocking client that has its own event loop and stops it when it is closed. It is a context manager."""
 
-    def __init__(self, make: Callable[[], Closing]) -> None:
+    def __init__(self, create_client: Callable[[], ClosableT]) -> None:
         """Create the asynchronous client in its loop."""
         loop = LoopThread()
         try:
-            twin = loop.run(_made(make))
+            async_client = loop.run(_create_in_loop(create_client))
         except BaseException:
             loop.close()
             raise
-        super().__init__(loop, twin)
+        super().__init__(loop, async_client)
 
     def __enter__(self) -> Self:
         return self
@@ -194,56 +198,56 @@ class BlockingClient(Blocking[Closing]):
     def close(self) -> None:
         """Cancel running calls, close the connections and stop the loop."""
         if self._thread.alive:
-            self._thread.run(self._twin.close())
+            self._thread.run(self._async_client.close())
             self._thread.close()
 
 
 class BlockingAdmin(Blocking[Admin]):
     """The blocking form of Admin. Use it as `Client.admin`."""
 
-    members = waits(Admin.members)
-    status = waits(Admin.status)
-    statuses = waits(Admin.statuses)
-    add_node = waits(Admin.add_node)
-    promote_node = waits(Admin.promote_node)
-    remove_node = waits(Admin.remove_node)
-    change_node_address = waits(Admin.change_node_address)
-    drain = waits(Admin.drain)
-    renew_drain = waits(Admin.renew_drain)
-    move_drain = waits(Admin.move_drain)
-    take_over_drain = waits(Admin.take_over_drain)
-    undrain = waits(Admin.undrain)
-    checkpoint = waits(Admin.checkpoint)
-    take_snapshot = iterates(Admin.take_snapshot)
-    compute_content_id = iterates(Admin.compute_content_id)
-    record_verification = waits(Admin.record_verification)
-    delete_checkpoint = waits(Admin.delete_checkpoint)
-    client_latency = waits(Admin.client_latency)
-    set_worker_rate = waits(Admin.set_worker_rate)
-    transfer_leadership = waits(Admin.transfer_leadership)
-    hold_level = waits(Admin.hold_level)
-    restore_node = iterates(Admin.restore_node)
+    members = make_blocking_method(Admin.members)
+    status = make_blocking_method(Admin.status)
+    statuses = make_blocking_method(Admin.statuses)
+    add_node = make_blocking_method(Admin.add_node)
+    promote_node = make_blocking_method(Admin.promote_node)
+    remove_node = make_blocking_method(Admin.remove_node)
+    change_node_address = make_blocking_method(Admin.change_node_address)
+    drain = make_blocking_method(Admin.drain)
+    renew_drain = make_blocking_method(Admin.renew_drain)
+    move_drain = make_blocking_method(Admin.move_drain)
+    take_over_drain = make_blocking_method(Admin.take_over_drain)
+    undrain = make_blocking_method(Admin.undrain)
+    checkpoint = make_blocking_method(Admin.checkpoint)
+    take_snapshot = make_blocking_iterator(Admin.take_snapshot)
+    compute_content_id = make_blocking_iterator(Admin.compute_content_id)
+    record_verification = make_blocking_method(Admin.record_verification)
+    delete_checkpoint = make_blocking_method(Admin.delete_checkpoint)
+    get_client_latency = make_blocking_method(Admin.get_client_latency)
+    set_worker_rate = make_blocking_method(Admin.set_worker_rate)
+    transfer_leadership = make_blocking_method(Admin.transfer_leadership)
+    hold_level = make_blocking_method(Admin.hold_level)
+    restore_node = make_blocking_iterator(Admin.restore_node)
 
 
 class BlockingUsers(Blocking[Users]):
     """The blocking form of Users."""
 
-    log_in = waits(Users.log_in)
-    who_am_i = waits(Users.who_am_i)
-    create = waits(Users.create)
-    update = waits(Users.update)
-    set_password = waits(Users.set_password)
-    delete = waits(Users.delete)
-    list = waits(Users.list)
-    create_token = waits(Users.create_token)
-    revoke_tokens = waits(Users.revoke_tokens)
+    log_in = make_blocking_method(Users.log_in)
+    who_am_i = make_blocking_method(Users.who_am_i)
+    create = make_blocking_method(Users.create)
+    update = make_blocking_method(Users.update)
+    set_password = make_blocking_method(Users.set_password)
+    delete = make_blocking_method(Users.delete)
+    list = make_blocking_method(Users.list)
+    create_token = make_blocking_method(Users.create_token)
+    revoke_tokens = make_blocking_method(Users.revoke_tokens)
 
 
 class BlockingAuditLog(Blocking[AuditLog]):
     """The blocking form of AuditLog."""
 
-    entries = waits(AuditLog.entries)
-    verify = waits(AuditLog.verify)
+    list_entries = make_blocking_method(AuditLog.list_entries)
+    verify = make_blocking_method(AuditLog.verify)
 
 
 class Client(BlockingClient[AsyncClient]):
@@ -264,136 +268,136 @@ class Client(BlockingClient[AsyncClient]):
                 addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, name=name, token=token
             )
         )
-        self.admin = BlockingAdmin(self._thread, self._twin.admin)
-        self.users = BlockingUsers(self._thread, self._twin.users)
-        self.audit = BlockingAuditLog(self._thread, self._twin.audit)
+        self.admin = BlockingAdmin(self._thread, self._async_client.admin)
+        self.users = BlockingUsers(self._thread, self._async_client.users)
+        self.audit = BlockingAuditLog(self._thread, self._async_client.audit)
 
     @property
     def cluster_id(self) -> str | None:
         """The id of the cluster, or None before the first call."""
-        return self._twin.cluster_id
+        return self._async_client.cluster_id
 
     def query(self, database: str, statement: str | Select, /, *values: Any, **parameters: Any) -> Iterator[Row]:
         """Run a SELECT, and yield its rows. AsyncClient.query describes the arguments and errors."""
         # The SQL engine takes long to import.
-        from quiesce.client.statements import query
+        from quiesce.client.statements import execute_query
 
-        return query(self._twin, self._thread, database, statement, values, parameters)
+        return execute_query(self._async_client, self._thread, database, statement, values, parameters)
 
     def command(
-        self, database: str, statement: str | ChangingStatement, /, *values: Any, **parameters: Any
+        self, database: str, statement: str | WriteStatement, /, *values: Any, **parameters: Any
     ) -> CommandResult:
         """Run a statement that changes something. AsyncClient.command describes the arguments and errors."""
-        from quiesce.client.statements import command
+        from quiesce.client.statements import execute_command
 
-        return command(self._twin, self._thread, database, statement, values, parameters)
+        return execute_command(self._async_client, self._thread, database, statement, values, parameters)
 
-    get = waits(AsyncClient.get)
-    write = waits(AsyncClient.write)
+    get = make_blocking_method(AsyncClient.get)
+    write = make_blocking_method(AsyncClient.write)
 
     def change(self, database: str, rid: RID, function: ChangeFunction, *, timeout_s: float | None = None) -> Record:
         """Change a record with a function. AsyncClient.change describes the arguments and errors."""
-        change = RecordChange(self._twin, database, rid, function, timeout_s)
+        change = RecordChange(self._async_client, database, rid, function, timeout_s)
         while change.record is None:
-            document = self._thread.run(change.read())
+            document = self._thread.run(change.read_document())
             # The function runs in this thread. So it may use this client, and other threads need not wait for it.
-            self._thread.run(change.write(change.function(document)))
+            self._thread.run(change.write_if_unchanged(change.function(document)))
         return change.record
 
-    scan = scans(AsyncClient.scan)
-    scan_packed = iterates(AsyncClient.scan_packed)
-    lookup = waits(AsyncClient.lookup)
-    scan_index = iterates(AsyncClient.scan_index)
-    create_database = waits(AsyncClient.create_database)
-    drop_database = waits(AsyncClient.drop_database)
-    list_databases = waits(AsyncClient.list_databases)
-    database = waits(AsyncClient.database)
-    create_class = waits(AsyncClient.create_class)
-    create_property = waits(AsyncClient.create_property)
-    create_index = waits(AsyncClient.create_index)
-    drop_class = waits(AsyncClient.drop_class)
-    drop_index = waits(AsyncClient.drop_index)
-    alter_schema = waits(AsyncClient.alter_schema)
-    publish_database = waits(AsyncClient.publish_database)
+    scan = make_blocking_scan(AsyncClient.scan)
+    scan_packed = make_blocking_iterator(AsyncClient.scan_packed)
+    lookup = make_blocking_method(AsyncClient.lookup)
+    scan_index = make_blocking_iterator(AsyncClient.scan_index)
+    create_database = make_blocking_method(AsyncClient.create_database)
+    drop_database = make_blocking_method(AsyncClient.drop_database)
+    list_databases = make_blocking_method(AsyncClient.list_databases)
+    database = make_blocking_method(AsyncClient.database)
+    create_class = make_blocking_method(AsyncClient.create_class)
+    create_property = make_blocking_method(AsyncClient.create_property)
+    create_index = make_blocking_method(AsyncClient.create_index)
+    drop_class = make_blocking_method(AsyncClient.drop_class)
+    drop_index = make_blocking_method(AsyncClient.drop_index)
+    alter_schema = make_blocking_method(AsyncClient.alter_schema)
+    publish_database = make_blocking_method(AsyncClient.publish_database)
 
 
-class BlockingCoordinatorClient(BlockingClient[CoordinatorTwin]):
+class BlockingCoordinatorClient(BlockingClient[CoordinatorClientT]):
     """The base of the blocking clients for a coordinator's services."""
 
-    _twin_class: type[CoordinatorTwin]
+    _async_class: type[CoordinatorClientT]
 
     def __init__(self, addresses: str, *, timeout_s: float | None = None, idle_s: float | None = None) -> None:
         """Create a client. CoordinatorClient describes the arguments."""
-        super().__init__(lambda: self._twin_class(addresses, timeout_s=timeout_s, idle_s=idle_s))
+        super().__init__(lambda: self._async_class(addresses, timeout_s=timeout_s, idle_s=idle_s))
 
 
 class BlockingBackups(BlockingCoordinatorClient[Backups]):
     """The blocking form of Backups."""
 
-    _twin_class = Backups
+    _async_class = Backups
 
-    create = iterates(Backups.create)
-    preview = waits(Backups.preview)
-    watch = iterates(Backups.watch)
-    cancel = waits(Backups.cancel)
-    get = waits(Backups.get)
-    list = waits(Backups.list)
+    create = make_blocking_iterator(Backups.create)
+    preview = make_blocking_method(Backups.preview)
+    watch = make_blocking_iterator(Backups.watch)
+    cancel = make_blocking_method(Backups.cancel)
+    get = make_blocking_method(Backups.get)
+    list = make_blocking_method(Backups.list)
 
 
 class BlockingSnapshots(BlockingCoordinatorClient[Snapshots]):
     """The blocking form of Snapshots."""
 
-    _twin_class = Snapshots
+    _async_class = Snapshots
 
-    list = waits(Snapshots.list)
-    get = waits(Snapshots.get)
-    list_repositories = waits(Snapshots.list_repositories)
-    accept_repository = waits(Snapshots.accept_repository)
-    verify = iterates(Snapshots.verify)
-    restore = iterates(Snapshots.restore)
-    delete = waits(Snapshots.delete)
-    pin = waits(Snapshots.pin)
-    unpin = waits(Snapshots.unpin)
-    explain = waits(Snapshots.explain)
-    confirm_new_history = waits(Snapshots.confirm_new_history)
-    hand_over = waits(Snapshots.hand_over)
+    list = make_blocking_method(Snapshots.list)
+    get = make_blocking_method(Snapshots.get)
+    list_repositories = make_blocking_method(Snapshots.list_repositories)
+    accept_repository = make_blocking_method(Snapshots.accept_repository)
+    verify = make_blocking_iterator(Snapshots.verify)
+    restore = make_blocking_iterator(Snapshots.restore)
+    delete = make_blocking_method(Snapshots.delete)
+    pin = make_blocking_method(Snapshots.pin)
+    unpin = make_blocking_method(Snapshots.unpin)
+    explain = make_blocking_method(Snapshots.explain)
+    confirm_new_history = make_blocking_method(Snapshots.confirm_new_history)
+    hand_over = make_blocking_method(Snapshots.hand_over)
 
 
 class BlockingPolicies(BlockingCoordinatorClient[Policies]):
     """The blocking form of Policies."""
 
-    _twin_class = Policies
+    _async_class = Policies
 
-    create = waits(Policies.create)
-    update = waits(Policies.update)
-    list = waits(Policies.list)
-    get = waits(Policies.get)
-    pause = waits(Policies.pause)
-    resume = waits(Policies.resume)
-    run = waits(Policies.run)
-    delete = waits(Policies.delete)
-    list_next_runs = waits(Policies.list_next_runs)
+    create = make_blocking_method(Policies.create)
+    update = make_blocking_method(Policies.update)
+    list = make_blocking_method(Policies.list)
+    get = make_blocking_method(Policies.get)
+    pause = make_blocking_method(Policies.pause)
+    resume = make_blocking_method(Policies.resume)
+    run = make_blocking_method(Policies.run)
+    delete = make_blocking_method(Policies.delete)
+    list_next_runs = make_blocking_method(Policies.list_next_runs)
 
 
 class BlockingDrills(BlockingCoordinatorClient[Drills]):
     """The blocking form of Drills."""
 
-    _twin_class = Drills
+    _async_class = Drills
 
-    run = iterates(Drills.run)
-    list = waits(Drills.list)
+    run = make_blocking_iterator(Drills.run)
+    list = make_blocking_method(Drills.list)
 
 
 class BlockingRetention(BlockingCoordinatorClient[Retention]):
     """The blocking form of Retention."""
 
-    _twin_class = Retention
+    _async_class = Retention
 
-    plan = waits(Retention.plan)
-    apply = waits(Retention.apply)
-    collect = waits(Retention.collect)
+    plan = make_blocking_method(Retention.plan)
+    apply = make_blocking_method(Retention.apply)
+    collect = make_blocking_method(Retention.collect)
 
 
-async def _made(make: Callable[[], Result]) -> Result:
+async def _create_in_loop(create_client: Callable[[], Result]) -> Result:
     """Create a client inside its loop, because gRPC binds a channel to the loop in which it is created."""
-    return make()
+    return create_client()

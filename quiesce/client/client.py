@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce.client import schema
 from quiesce.client.admin import Admin, AuditLog, Users
-from quiesce.client.answers import Found, Lookup, Scan, Written, scan_batches
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, Calls, Repetition
+from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, Idempotency
 from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.writes import Writes, check_batch
+from quiesce.client.results import GetResult, LookupResult, Scan, WriteResult, scan_batches
+from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.errors import (
     FailedAfterChange,
     InvalidRequest,
     InvalidSchemaChange,
     OutcomeUnknown,
-    after_change,
-    from_reason,
+    build_error_from_reason,
+    wrap_errors_after_change,
 )
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
@@ -31,16 +31,16 @@ from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 if TYPE_CHECKING:
     from quiesce.client.statements import NodeView
-    from quiesce.sql.execution import ChangingStatement, CommandResult
+    from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
 
-_BUILD_LOOK_S = 0.2
-_OPERATIONS = "operations, such as [create(...)]"
+_INDEX_BUILD_POLL_S = 0.2
+_OPERATIONS_HINT = "operations, such as [create(...)]"
 
 
 class AsyncClient:
@@ -78,9 +78,9 @@ class AsyncClient:
         """
         self.timeout_s = timeout_s
         self.token = token
-        self._calls = Calls(addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, token=token)
-        name = arguments.text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
-        self._writes = Writes(self._calls, name)
+        self._calls = CallDispatcher(addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, token=token)
+        name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
+        self._writes = SessionWriter(self._calls, name)
         self.admin = Admin(self._calls)
         self.users = Users(self._calls)
         self.audit = AuditLog(self._calls)
@@ -111,7 +111,7 @@ class AsyncClient:
         stale: bool = False,
         min_index: int = 0,
         timeout_s: float | None = None,
-    ) -> Found:
+    ) -> GetResult:
         """Read records, all as of one log index. Records that do not exist are missing in the answer.
 
         Args:
@@ -122,22 +122,22 @@ class AsyncClient:
                 another read.
             timeout_s: seconds for this call (default: the client's timeout).
         """
-        request = arguments.message(
+        request = arguments.build_message(
             record_pb2.GetRequest,
-            database=arguments.database(database),
+            database=arguments.check_database_name(database),
             ids=[
-                arguments.record_id(f"ids[{place}]", rid).message()
-                for place, rid in enumerate(arguments.items("ids", ids, "RIDs"))
+                arguments.check_record_id(f"ids[{index}]", rid).to_proto()
+                for index, rid in enumerate(arguments.check_list("ids", ids, "RIDs"))
             ],
-            consistency=_consistency(stale),
+            consistency=_to_read_consistency(stale),
             min_index=min_index,
             max_response_bytes=MESSAGE_BYTES,
         )
-        attempts = self._calls.attempts("the read", Repetition.NONE, timeout_s)
+        attempts = self._calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
         if not stale:
-            await self._writes.settled(attempts)
-        answer = await self._calls.unary(lambda node: node.get, request, attempts)
-        return Found(answer.index, map(Record.of, answer.records))
+            await self._writes.wait_until_settled(attempts)
+        response = await self._calls.call_with_retries(lambda node: node.get, request, attempts)
+        return GetResult(response.index, map(Record.from_proto, response.records))
 
     async def lookup(
         self,
@@ -149,7 +149,7 @@ class AsyncClient:
         stale: bool = False,
         min_index: int = 0,
         timeout_s: float | None = None,
-    ) -> Lookup:
+    ) -> LookupResult:
         """Find records by the keys of an index.
 
         Args:
@@ -164,24 +164,24 @@ class AsyncClient:
         Returns:
             The records found for each key, in the order of the keys.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             record_pb2.LookupRequest,
-            database=arguments.database(database),
-            index_name=arguments.text("index_name", index_name, "the name of an index"),
+            database=arguments.check_database_name(database),
+            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
             keys=[
-                encode_key(arguments.key(f"keys[{place}]", key))
-                for place, key in enumerate(arguments.items("keys", keys, 'keys, such as [["Ada"]]'))
+                encode_key(arguments.check_index_key(f"keys[{index}]", key))
+                for index, key in enumerate(arguments.check_list("keys", keys, 'keys, such as [["Ada"]]'))
             ],
-            consistency=_consistency(stale),
+            consistency=_to_read_consistency(stale),
             limit=limit,
             min_index=min_index,
             max_response_bytes=MESSAGE_BYTES,
         )
-        attempts = self._calls.attempts("the lookup", Repetition.NONE, timeout_s)
+        attempts = self._calls.new_retry_state("the lookup", Idempotency.READ_ONLY, timeout_s)
         if not stale:
-            await self._writes.settled(attempts)
-        answer = await self._calls.unary(lambda node: node.lookup, request, attempts)
-        return Lookup(answer)
+            await self._writes.wait_until_settled(attempts)
+        response = await self._calls.call_with_retries(lambda node: node.lookup, request, attempts)
+        return LookupResult(response)
 
     def scan(
         self,
@@ -226,7 +226,9 @@ class AsyncClient:
             )
         )
 
-    async def write(self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None) -> Written:
+    async def write(
+        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
+    ) -> WriteResult:
         """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
 
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
@@ -244,9 +246,11 @@ class AsyncClient:
             StaleVersion, DuplicateKey, ConstraintViolated, UnknownRecord, ...: nothing was applied.
             OutcomeUnknown: it may or may not have been applied.
         """
-        operations = arguments.items("operations", operations, _OPERATIONS)
+        operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
         check_batch(operations)
-        return Written.of(await self._writes.write(arguments.database(database), operations, timeout_s))
+        return WriteResult.from_proto(
+            await self._writes.write(arguments.check_database_name(database), operations, timeout_s)
+        )
 
     async def change(
         self, database: str, rid: RID, function: ChangeFunction, *, timeout_s: float | None = None
@@ -274,7 +278,7 @@ class AsyncClient:
         """
         change = RecordChange(self, database, rid, function, timeout_s)
         while change.record is None:
-            await change.write(change.function(await change.read()))
+            await change.write_if_unchanged(change.function(await change.read_document()))
         return change.record
 
     # --- SQL
@@ -299,17 +303,17 @@ class AsyncClient:
                 long for the next read, after it had delivered rows. Before the first row, the client repeats the query.
         """
         # The SQL engine takes long to import.
-        from quiesce.client.statements import StatementThread, query
+        from quiesce.client.statements import StatementThread, execute_query
 
         thread = StatementThread()
         async with contextlib.aclosing(
-            thread.rows(lambda: query(self, thread, database, statement, values, parameters))
+            thread.stream_rows(lambda: execute_query(self, thread, database, statement, values, parameters))
         ) as rows:
             async for row in rows:
                 yield row
 
     async def command(
-        self, database: str, statement: str | ChangingStatement, /, *values: Any, **parameters: Any
+        self, database: str, statement: str | WriteStatement, /, *values: Any, **parameters: Any
     ) -> CommandResult:
         """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
 
@@ -320,29 +324,33 @@ class AsyncClient:
             PartlyApplied: the statement failed after it had changed some records.
             OutcomeUnknown: it may or may not have been applied.
         """
-        from quiesce.client.statements import StatementThread, command
+        from quiesce.client.statements import StatementThread, execute_command
 
         thread = StatementThread()
-        return await thread.result(lambda: command(self, thread, database, statement, values, parameters))
+        return await thread.run_statement(
+            lambda: execute_command(self, thread, database, statement, values, parameters)
+        )
 
     # --- databases and their schema
 
     async def list_databases(self, *, all: bool = False) -> list[Database]:  # noqa: A002  named like the command's option
         """Return the databases. With `all`, include unfinished imports and the database `system`."""
-        request = arguments.message(database_pb2.ListDatabasesRequest, all=all, max_response_bytes=MESSAGE_BYTES)
-        found: list[Database] = []
+        request = arguments.build_message(database_pb2.ListDatabasesRequest, all=all, max_response_bytes=MESSAGE_BYTES)
+        databases: list[Database] = []
         while True:
-            answer = await self._calls.ask(lambda node: node.databases.List, request, "listing the databases")
-            found += answer.databases
-            if not answer.next_page_token:
-                return found
-            request.page_token = answer.next_page_token
+            response = await self._calls.call_any_node(
+                lambda node: node.databases.List, request, "listing the databases"
+            )
+            databases += response.databases
+            if not response.next_page_token:
+                return databases
+            request.page_token = response.next_page_token
 
     async def database(self, name: str) -> Database:
         """Return the record clusters, classes and indexes of a database."""
-        arguments.text("name", name, "the name of a database")
+        arguments.check_text("name", name, "the name of a database")
         request = database_pb2.GetDatabaseRequest(name=name, max_response_bytes=MESSAGE_BYTES)
-        return await self._calls.ask(lambda node: node.databases.Get, request, "asking for the database")
+        return await self._calls.call_any_node(lambda node: node.databases.Get, request, "asking for the database")
 
     async def create_database(self, name: str, *, importing: bool = False) -> Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
@@ -351,12 +359,12 @@ class AsyncClient:
             DatabaseExists: there is a database with this name.
             OutcomeUnknown: the answer was lost. If a second call raises DatabaseExists, the first one was applied.
         """
-        arguments.text("name", name, "the name of a database")
-        request = arguments.message(
+        arguments.check_text("name", name, "the name of a database")
+        request = arguments.build_message(
             database_pb2.CreateDatabaseRequest, name=name, importing=importing, request_id=uuid.uuid4().hex
         )
-        return await self._calls.change(
-            lambda node: node.databases.Create, request, "creating the database", Repetition.SAME
+        return await self._calls.call_leader(
+            lambda node: node.databases.Create, request, "creating the database", Idempotency.IDEMPOTENT
         )
 
     async def drop_database(self, name: str) -> None:
@@ -365,9 +373,11 @@ class AsyncClient:
         Raises:
             OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
         """
-        arguments.text("name", name, "the name of a database")
+        arguments.check_text("name", name, "the name of a database")
         request = database_pb2.DropDatabaseRequest(name=name)
-        await self._calls.change(lambda node: node.databases.Drop, request, "dropping the database", Repetition.TWICE)
+        await self._calls.call_leader(
+            lambda node: node.databases.Drop, request, "dropping the database", Idempotency.NOT_IDEMPOTENT
+        )
 
     async def create_class(
         self,
@@ -391,8 +401,8 @@ class AsyncClient:
             InvalidSchemaChange: there is a different class with this name, or a super-class or type does not exist.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        await self._create(
-            database, schema.create_class(name, extends, abstract=abstract, properties=properties or {}), None
+        await self._ensure_schema_change(
+            database, schema.build_class_change(name, extends, abstract=abstract, properties=properties or {}), None
         )
 
     async def create_property(
@@ -422,10 +432,10 @@ class AsyncClient:
             InvalidSchemaChange: the class has a different property with this name, or the type does not exist.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        change = schema.create_property(
+        change = schema.build_property_change(
             class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null
         )
-        await self._create(database, change, None)
+        await self._ensure_schema_change(database, change, None)
 
     async def create_index(
         self,
@@ -456,8 +466,8 @@ class AsyncClient:
             InvalidSchemaChange: there is a different index with this name.
             OutcomeUnknown: the answer was lost, or the index is still being built. The call can be repeated safely.
         """
-        change = schema.create_index(class_name, fields, name, unique=unique)
-        await self._create(database, change, timeout_s)
+        change = schema.build_index_change(class_name, fields, name, unique=unique)
+        await self._ensure_schema_change(database, change, timeout_s)
         return change.create_index.name
 
     async def drop_class(self, database: str, name: str) -> None:
@@ -468,7 +478,7 @@ class AsyncClient:
             InvalidSchemaChange: the class has sub-classes.
             OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
         """
-        name = arguments.text("name", name, "the name of a class")
+        name = arguments.check_text("name", name, "the name of a class")
         await self.alter_schema(database, [SchemaChange(drop_class=name)])
 
     async def drop_index(self, database: str, name: str) -> None:
@@ -478,7 +488,7 @@ class AsyncClient:
             InvalidSchemaChange: there is no such index.
             OutcomeUnknown: the answer was lost. The index may be removed some seconds later.
         """
-        name = arguments.text("name", name, "the name of an index")
+        name = arguments.check_text("name", name, "the name of an index")
         await self.alter_schema(database, [SchemaChange(drop_index=name)])
 
     # --- for imports, exports and other tools, which handle whole batches and protocol messages
@@ -502,39 +512,39 @@ class AsyncClient:
         """
         if class_name is not None and cluster is not None:
             raise InvalidRequest(detail="a scan takes `class_name` or `cluster`, not both")
-        request = arguments.message(
+        request = arguments.build_message(
             record_pb2.ScanRequest,
-            database=arguments.database(database),
-            consistency=_consistency(stale),
-            after=None if after is None else arguments.record_id("after", after).message(),
+            database=arguments.check_database_name(database),
+            consistency=_to_read_consistency(stale),
+            after=None if after is None else arguments.check_record_id("after", after).to_proto(),
             limit=limit,
             min_index=min_index,
             max_response_bytes=MESSAGE_BYTES,
         )
         if class_name is not None:
-            request.class_name = arguments.text("class_name", class_name, "the name of a class")
+            request.class_name = arguments.check_text("class_name", class_name, "the name of a class")
         elif cluster is not None:
-            request.MergeFrom(arguments.message(record_pb2.ScanRequest, cluster=cluster))
+            request.MergeFrom(arguments.build_message(record_pb2.ScanRequest, cluster=cluster))
         else:
             request.whole_database = True
         batches = scan_batches(self._calls, request, resume=resume, timeout_s=timeout_s)
-        return batches if stale else self._after_writes(batches, timeout_s)
+        return batches if stale else self._scan_after_pending_writes(batches, timeout_s)
 
     async def scan_index(
         self, database: str, index_name: str, *, stale: bool = False, min_index: int = 0, timeout_s: float | None = None
     ) -> AsyncIterator[ScanIndexResponse]:
         """Stream the entries of an index in batches, ordered by key, as of one log index."""
-        request = arguments.message(
+        request = arguments.build_message(
             record_pb2.ScanIndexRequest,
-            database=arguments.database(database),
-            index_name=arguments.text("index_name", index_name, "the name of an index"),
-            consistency=_consistency(stale),
+            database=arguments.check_database_name(database),
+            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
+            consistency=_to_read_consistency(stale),
             min_index=min_index,
         )
-        attempts = self._calls.attempts("the scan of the index", Repetition.NONE, timeout_s)
+        attempts = self._calls.new_retry_state("the scan of the index", Idempotency.READ_ONLY, timeout_s)
         if not stale:
-            await self._writes.settled(attempts)
-        batches = self._calls.stream(lambda node: node.records.ScanIndex, request, attempts)
+            await self._writes.wait_until_settled(attempts)
+        batches = self._calls.stream_with_retries(lambda node: node.records.ScanIndex, request, attempts)
         try:
             async for batch in batches:
                 yield batch
@@ -559,78 +569,96 @@ class AsyncClient:
             FailedAfterChange: a large index was not built, and the other changes remain.
             OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             database_pb2.AlterSchemaRequest,
-            database=arguments.text("name", name, "the name of a database"),
-            changes=arguments.items("changes", changes, "SchemaChange messages"),
+            database=arguments.check_text("name", name, "the name of a database"),
+            changes=arguments.check_list("changes", changes, "SchemaChange messages"),
             max_response_bytes=MESSAGE_BYTES,
         )
-        database = await self._calls.change(
-            lambda node: node.databases.AlterSchema, request, "changing the schema", Repetition.TWICE, timeout_s
+        database = await self._calls.call_leader(
+            lambda node: node.databases.AlterSchema,
+            request,
+            "changing the schema",
+            Idempotency.NOT_IDEMPOTENT,
+            timeout_s,
         )
-        with after_change("The schema was changed, except for an index", happened=len(request.changes) > 1):
-            return await self._built(database, changes, timeout_s)
+        with wrap_errors_after_change("The schema was changed, except for an index", happened=len(request.changes) > 1):
+            return await self._wait_for_index_builds(database, changes, timeout_s)
 
     async def publish_database(self, name: str, *, replaces: str = "") -> Database:
         """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
-        arguments.text("name", name, "the name of a database")
-        request = arguments.message(
+        arguments.check_text("name", name, "the name of a database")
+        request = arguments.build_message(
             database_pb2.PublishDatabaseRequest, name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES
         )
-        return await self._calls.change(
-            lambda node: node.databases.Publish, request, "publishing the database", Repetition.TWICE
+        return await self._calls.call_leader(
+            lambda node: node.databases.Publish, request, "publishing the database", Idempotency.NOT_IDEMPOTENT
         )
 
-    async def _after_writes(
-        self, batches: AsyncGenerator[Answer, None], timeout_s: float | None
-    ) -> AsyncGenerator[Answer, None]:
+    async def _scan_after_pending_writes(
+        self, batches: AsyncGenerator[Response, None], timeout_s: float | None
+    ) -> AsyncGenerator[Response, None]:
         """Start a scan after all earlier writes of this client are settled."""
         async with contextlib.aclosing(batches):
-            await self._writes.settled(self._calls.attempts("the scan", Repetition.NONE, timeout_s))
+            await self._writes.wait_until_settled(
+                self._calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
+            )
             async for batch in batches:
                 yield batch
 
-    async def _create(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
+    async def _ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
         """Apply a change of `quiesce.client.schema`, unless it is applied already."""
         request = database_pb2.AlterSchemaRequest(
-            database=arguments.database(database), changes=[change], max_response_bytes=MESSAGE_BYTES
+            database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
         )
         try:
-            changed = await self._calls.change(
-                lambda node: node.databases.AlterSchema, request, "changing the schema", Repetition.SAME, timeout_s
+            definition = await self._calls.call_leader(
+                lambda node: node.databases.AlterSchema,
+                request,
+                "changing the schema",
+                Idempotency.IDEMPOTENT,
+                timeout_s,
             )
         except (InvalidSchemaChange, FailedAfterChange) as error:
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):
                 raise
-            with after_change(LOST_ATTEMPT, happened=retried):
-                changed = await self.database(database)
-            if not schema.is_applied(change, changed):
+            with wrap_errors_after_change(LOST_ATTEMPT, happened=retried):
+                definition = await self.database(database)
+            if not schema.is_applied(change, definition):
                 raise
-        await self._built(changed, [change], timeout_s)
+        await self._wait_for_index_builds(definition, [change], timeout_s)
 
-    async def _built(self, database: Database, changes: Iterable[SchemaChange], timeout_s: float | None) -> Database:
+    async def _wait_for_index_builds(
+        self, database: Database, changes: Iterable[SchemaChange], timeout_s: float | None
+    ) -> Database:
         """Wait until the new indexes of a database are built. Drop an index that cannot be built."""
-        names = {change.create_index.name for change in changes if change.HasField("create_index")}
-        limit_s = self._calls.timeout_s if timeout_s is None else timeout_s
-        records, since = -1, time.monotonic()
-        while waiting := [index for index in database.indexes if index.name in names and index.HasField("build")]:
-            for index in waiting:
+        index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
+        stall_timeout_s = self._calls.timeout_s if timeout_s is None else timeout_s
+        last_count, last_progress_s = -1, time.monotonic()
+        while building := [
+            index for index in database.indexes if index.name in index_names and index.HasField("build")
+        ]:
+            for index in building:
                 if index.build.failure:
-                    with after_change(f"Index `{index.name}` was created, cannot be built, and must be dropped"):
+                    with wrap_errors_after_change(
+                        f"Index `{index.name}` was created, cannot be built, and must be dropped"
+                    ):
                         await self.drop_index(database.name, index.name)
-                    raise from_reason(index.build.failure, dict(index.build.fields))
-            count = sum(index.build.records for index in waiting)
-            if count != records:
-                records, since = count, time.monotonic()
-            elif time.monotonic() - since > limit_s:
-                detail = f"index `{waiting[0].name}` is still being built, and made no progress for {limit_s:g} s"
+                    raise build_error_from_reason(index.build.failure, dict(index.build.fields))
+            indexed_count = sum(index.build.records for index in building)
+            if indexed_count != last_count:
+                last_count, last_progress_s = indexed_count, time.monotonic()
+            elif time.monotonic() - last_progress_s > stall_timeout_s:
+                detail = (
+                    f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"
+                )
                 raise OutcomeUnknown(detail=detail)
-            await asyncio.sleep(_BUILD_LOOK_S)
-            with after_change(f"Index `{waiting[0].name}` was created, and is being built"):
+            await asyncio.sleep(_INDEX_BUILD_POLL_S)
+            with wrap_errors_after_change(f"Index `{building[0].name}` was created, and is being built"):
                 database = await self.database(database.name)
-            if gone := {index.name for index in waiting} - {index.name for index in database.indexes}:
-                detail = f"index `{min(gone)}` was dropped while it was being built"
+            if dropped_names := {index.name for index in building} - {index.name for index in database.indexes}:
+                detail = f"index `{min(dropped_names)}` was dropped while it was being built"
                 raise InvalidSchemaChange(database=database.name, detail=detail)
         return database
 
@@ -638,9 +666,9 @@ class AsyncClient:
         """Open the current state of a database for the reads of a statement."""
         from quiesce.client.statements import NodeView
 
-        await self._writes.settled(self._calls.attempts("the query", Repetition.NONE))
+        await self._writes.wait_until_settled(self._calls.new_retry_state("the query", Idempotency.READ_ONLY))
         return await NodeView.open(self._calls, database)
 
 
-def _consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:
+def _to_read_consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:
     return record_pb2.READ_CONSISTENCY_STALE if stale else record_pb2.READ_CONSISTENCY_LINEARIZABLE

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 import grpc.aio
 
-from quiesce.client.combining import Combined, Departures
+from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
-from quiesce.rpc import error_of, open_channel, tls
+from quiesce.rpc import from_rpc_error, open_channel, tls
 from quiesce.rpc.tls import Credentials, Metadata
 from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.record_pb2 import ScanRequest
@@ -35,25 +35,27 @@ if TYPE_CHECKING:
     from quiesce.v1.record_pb2_grpc import RecordsAsyncStub
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 Stub = TypeVar("Stub")
 
 
 class Connection:
-    """The services of one node. All connections of a client share `reads` and `writes`."""
+    """The services of one node. All connections of a client share `read_batcher` and `write_batcher`."""
 
     def __init__(
-        self, channel: grpc.aio.Channel, reads: Departures | None = None, writes: Departures | None = None
+        self, channel: grpc.aio.Channel, read_batcher: Batcher | None = None, write_batcher: Batcher | None = None
     ) -> None:
-        reads, writes = reads or Departures(), writes or Departures()
+        read_batcher, write_batcher = read_batcher or Batcher(), write_batcher or Batcher()
         self.records: RecordsAsyncStub = record_pb2_grpc.RecordsStub(channel)
         # These methods of `records` for many small requests.
-        self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast("Any", Combined(self.records, "get", reads))
+        self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
+            "Any", BatchedMethod(self.records, "get", read_batcher)
+        )
         self.lookup: UnaryUnaryMultiCallable[LookupRequest, LookupResponse] = cast(
-            "Any", Combined(self.records, "lookup", reads)
+            "Any", BatchedMethod(self.records, "lookup", read_batcher)
         )
         self.write: UnaryUnaryMultiCallable[WriteRequest, WriteResponse] = cast(
-            "Any", Combined(self.records, "write", writes)
+            "Any", BatchedMethod(self.records, "write", write_batcher)
         )
         # The method Records.Scan, but each answer stays a serialized ScanResponse.
         self.packed_scan: UnaryStreamMultiCallable[ScanRequest, bytes] = channel.unary_stream(
@@ -65,7 +67,7 @@ class Connection:
         self.audit: AuditAsyncStub = audit_pb2_grpc.AuditStub(channel)
 
 
-class Connections(Generic[Stub]):
+class ConnectionPool(Generic[Stub]):
     """The connections by address. Each is opened on first use.
 
     Args:
@@ -78,37 +80,37 @@ class Connections(Generic[Stub]):
         self.metadata: Metadata = ()
         self.credentials = credentials
         self._connect = connect
-        self._trusted = credentials and credentials.trusted()
-        self._open: dict[str, Stub] = {}
+        self._authorities = credentials and credentials.load_authorities()
+        self._by_address: dict[str, Stub] = {}
         # Also those from before a change of the trusted authorities, because some calls may still use them.
         self._channels: list[grpc.aio.Channel] = []
         self._closed = False
 
-    def to(self, address: str) -> Stub:
+    def get_connection(self, address: str) -> Stub:
         """Return the connection to an address."""
-        if self.credentials is not None and self._trusted != (trusted := self.credentials.trusted()):
+        if self.credentials is not None and self._authorities != (authorities := self.credentials.load_authorities()):
             # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
-            self._trusted = trusted
-            self._open = {}
-        connection = self._open.get(address)
+            self._authorities = authorities
+            self._by_address = {}
+        connection = self._by_address.get(address)
         if connection is None:
             if self._closed:
                 raise RuntimeError("the client is closed")
             self._channels.append(open_channel(address, self.credentials))
-            connection = self._open[address] = self._connect(self._channels[-1])
+            connection = self._by_address[address] = self._connect(self._channels[-1])
         return connection
 
-    async def call(
+    async def call_unary(
         self,
         address: str,
-        select: Callable[[Stub], UnaryUnaryMultiCallable[Request, Answer]],
+        select_method: Callable[[Stub], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         timeout_s: float,
-    ) -> Answer:
-        """Call one daemon, as the function `call`."""
-        method = select(self.to(address))
-        return await call(
+    ) -> Response:
+        """Call one daemon, as the function `call_unary`."""
+        method = select_method(self.get_connection(address))
+        return await call_unary(
             method,
             request,
             address=address,
@@ -118,25 +120,27 @@ class Connections(Generic[Stub]):
             credentials=self.credentials,
         )
 
-    def read(
+    def read_stream(
         self,
         address: str,
-        select: Callable[[Stub], UnaryStreamMultiCallable[Any, Answer] | StreamStreamMultiCallable[Any, Answer]],
+        select_method: Callable[
+            [Stub], UnaryStreamMultiCallable[Any, Response] | StreamStreamMultiCallable[Any, Response]
+        ],
         request: Any,
         operation: str,
         *,
-        first_s: float,
-        idle_s: float,
-    ) -> AsyncGenerator[Answer, None]:
-        """Read a stream from one daemon, as the function `read`."""
-        method = select(self.to(address))
-        return read(
+        first_timeout_s: float,
+        idle_timeout_s: float,
+    ) -> AsyncGenerator[Response, None]:
+        """Read a stream from one daemon, as the function `read_stream`."""
+        method = select_method(self.get_connection(address))
+        return read_stream(
             method,
             request,
             address=address,
             operation=operation,
-            first_s=first_s,
-            idle_s=idle_s,
+            first_timeout_s=first_timeout_s,
+            idle_timeout_s=idle_timeout_s,
             metadata=self.metadata,
             credentials=self.credentials,
         )
@@ -144,7 +148,7 @@ class Connections(Generic[Stub]):
     async def close(self) -> None:
         """Close all connections. Running calls are cancelled."""
         self._closed = True
-        self._open = {}
+        self._by_address = {}
         await asyncio.gather(*(channel.close() for channel in self._channels))
 
 
@@ -154,18 +158,20 @@ class Connections(Generic[Stub]):
 _NOT_CONNECTED = "failed to connect to all addresses"
 
 
-def _typed(
-    failed: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials | None
+def _to_typed_error(
+    rpc_error: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials | None
 ) -> QuiesceError:
-    error = error_of(failed, addresses=address, seconds=seconds, operation=operation)
+    error = from_rpc_error(rpc_error, addresses=address, seconds=seconds, operation=operation)
     detail = error.fields.get("detail", "")
     if isinstance(error, Unavailable) and detail.startswith(_NOT_CONNECTED):
-        error = Unavailable(**{**error.fields, "detail": f"{_NOT_CONNECTED}: {_reason(detail, credentials)}"})
+        error = Unavailable(
+            **{**error.fields, "detail": f"{_NOT_CONNECTED}: {_describe_connect_failure(detail, credentials)}"}
+        )
         error.never_sent = True
     return error
 
 
-def _reason(detail: str, credentials: Credentials | None) -> str:
+def _describe_connect_failure(detail: str, credentials: Credentials | None) -> str:
     """Return the useful part of gRPC's long message."""
     if "certificate has expired" in detail:
         return "its certificate has expired"
@@ -173,13 +179,13 @@ def _reason(detail: str, credentials: Credentials | None) -> str:
         return "its certificate is not from the trusted authority"
     if "WRONG_VERSION_NUMBER" in detail:
         return "it does not use TLS"
-    if detail.endswith("Socket closed") and (credentials or tls.own()) is None:
+    if detail.endswith("Socket closed") and (credentials or tls.get_process_credentials()) is None:
         return "Socket closed. If the cluster uses TLS, set QUIESCE_CA, or `certificates` for a daemon"
     return detail.rpartition(": ")[2]
 
 
-async def call(
-    method: UnaryUnaryMultiCallable[Request, Answer],
+async def call_unary(
+    method: UnaryUnaryMultiCallable[Request, Response],
     request: Request,
     *,
     address: str,
@@ -187,30 +193,30 @@ async def call(
     timeout_s: float,
     metadata: Metadata = (),
     credentials: Credentials | None = None,
-) -> Answer:
+) -> Response:
     """Send a request and return the answer. Without `credentials`, the call presents those of this process.
 
     Raises:
         QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
     """
     try:
-        return await method(request, timeout=timeout_s, metadata=metadata + tls.authorization(credentials))
-    except grpc.aio.AioRpcError as failed:
-        raise _typed(failed, address, operation, timeout_s, credentials) from None
+        return await method(request, timeout=timeout_s, metadata=metadata + tls.build_auth_metadata(credentials))
+    except grpc.aio.AioRpcError as rpc_error:
+        raise _to_typed_error(rpc_error, address, operation, timeout_s, credentials) from None
 
 
-async def read(
-    method: UnaryStreamMultiCallable[Any, Answer] | StreamStreamMultiCallable[Any, Answer],
+async def read_stream(
+    method: UnaryStreamMultiCallable[Any, Response] | StreamStreamMultiCallable[Any, Response],
     request: Any,
     *,
     address: str,
     operation: str,
-    first_s: float,
-    idle_s: float,
+    first_timeout_s: float,
+    idle_timeout_s: float,
     metadata: Metadata = (),
     credentials: Credentials | None = None,
-) -> AsyncGenerator[Answer, None]:
-    """Send a request and yield the answers. The first one may take `first_s` seconds, each further one `idle_s`.
+) -> AsyncGenerator[Response, None]:
+    """Send a request and yield the answers. The first one may take `first_timeout_s` seconds, each further one `idle_timeout_s`.
 
     Without `credentials`, the call presents those of this process.
 
@@ -218,29 +224,29 @@ async def read(
         QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
     """
     # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-    stream = method(request, metadata=metadata + tls.authorization(credentials))
-    limit_s = first_s
+    stream = method(request, metadata=metadata + tls.build_auth_metadata(credentials))
+    timeout_s = first_timeout_s
     try:
         while True:
-            asked = time.monotonic()
+            read_started_s = time.monotonic()
             try:
-                async with asyncio.timeout(limit_s):
-                    answer = await stream.read()
+                async with asyncio.timeout(timeout_s):
+                    response = await stream.read()
             except TimeoutError:
-                raise DeadlineExceeded(operation=operation, seconds=f"{limit_s:g}") from None
-            except grpc.aio.AioRpcError as failed:
+                raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from None
+            except grpc.aio.AioRpcError as rpc_error:
                 # A stream can break long before its limit. So the message names the time that was spent on this answer.
-                waited_s = max(round(time.monotonic() - asked, 1), 0.1)
-                raise _typed(failed, address, operation, waited_s, credentials) from None
-            if answer is grpc.aio.EOF:
+                waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
+                raise _to_typed_error(rpc_error, address, operation, waited_s, credentials) from None
+            if response is grpc.aio.EOF:
                 return
-            yield cast("Answer", answer)
-            limit_s = idle_s
+            yield cast("Response", response)
+            timeout_s = idle_timeout_s
     finally:
         stream.cancel()
 
 
-_ADDRESSES = "texts with host and port, such as 127.0.0.1:7101"
+_ADDRESSES_HINT = "texts with host and port, such as 127.0.0.1:7101"
 
 
 def split_addresses(addresses: str | Sequence[str]) -> list[str]:
@@ -249,15 +255,19 @@ def split_addresses(addresses: str | Sequence[str]) -> list[str]:
     Raises:
         InvalidRequest: there is no address, or one is not `host:port`.
     """
-    listed = addresses.split(",") if isinstance(addresses, str) else arguments.items("addresses", addresses, _ADDRESSES)
-    for address in listed:
+    raw_addresses = (
+        addresses.split(",")
+        if isinstance(addresses, str)
+        else arguments.check_list("addresses", addresses, _ADDRESSES_HINT)
+    )
+    for address in raw_addresses:
         if not isinstance(address, str):
-            raise arguments.wrong("addresses", f"a list of {_ADDRESSES}", address)
-    found = [address.strip() for address in listed if address.strip()]
-    if not found:
+            raise arguments.build_argument_error("addresses", f"a list of {_ADDRESSES_HINT}", address)
+    stripped_addresses = [address.strip() for address in raw_addresses if address.strip()]
+    if not stripped_addresses:
         raise InvalidRequest(detail="the address is missing; an example is 127.0.0.1:7101")
-    for address in found:
+    for address in stripped_addresses:
         host, _, port = address.rpartition(":")
         if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65_536:
-            raise arguments.wrong("addresses", "host and port, such as 127.0.0.1:7101", address)
-    return list(dict.fromkeys(found))
+            raise arguments.build_argument_error("addresses", "host and port, such as 127.0.0.1:7101", address)
+    return list(dict.fromkeys(stripped_addresses))

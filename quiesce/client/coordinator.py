@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.client.calls import LOST_ATTEMPT, Repetition, ambiguous
-from quiesce.client.connections import Answer, Connections, Request, split_addresses
+from quiesce.client.calls import LOST_ATTEMPT, Idempotency, is_outcome_ambiguous
+from quiesce.client.connections import ConnectionPool, Request, Response, split_addresses
 from quiesce.errors import (
     DeadlineExceeded,
     FileUnusable,
@@ -28,11 +28,11 @@ from quiesce.errors import (
     QuiesceError,
     ServerOverloaded,
     Unavailable,
-    after_change,
+    wrap_errors_after_change,
 )
 from quiesce.limits import MESSAGE_BYTES, WINDOW_BYTES
 from quiesce.records import arguments
-from quiesce.rpc.tls import credentials_for
+from quiesce.rpc.tls import resolve_credentials
 from quiesce.v1 import (
     backup_pb2,
     backup_pb2_grpc,
@@ -80,8 +80,8 @@ Stub = TypeVar("Stub")
 
 # How long it may take until another coordinator leads after the leading one has failed.
 FAILOVER_S = 20.0
-_PAUSE_S = 0.3
-_AGAIN_S = 0.5
+_RETRY_PAUSE_S = 0.3
+_REWATCH_PAUSE_S = 0.5
 _CHUNK_BYTES = 1 << 20
 
 
@@ -105,9 +105,9 @@ class CoordinatorClient(Generic[Stub]):
             token: the token of a user (default: the token of this process).
         """
         self._addresses = split_addresses(addresses)
-        self._connections = Connections(self._make_stub, credentials_for(",".join(self._addresses), token))
-        self._timeout_s = self._timeout_s if timeout_s is None else arguments.seconds("timeout_s", timeout_s)
-        self._idle_s = self._idle_s if idle_s is None else arguments.seconds("idle_s", idle_s)
+        self._connections = ConnectionPool(self._make_stub, resolve_credentials(",".join(self._addresses), token))
+        self._timeout_s = self._timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
+        self._idle_s = self._idle_s if idle_s is None else arguments.check_seconds("idle_s", idle_s)
         self._address = self._addresses[0]
 
     async def __aenter__(self) -> Self:
@@ -120,106 +120,113 @@ class CoordinatorClient(Generic[Stub]):
         """Cancel running calls and close the connections."""
         await self._connections.close()
 
-    async def _call(
+    async def _call_with_failover(
         self,
-        select: Callable[[Stub], UnaryUnaryMultiCallable[Request, Answer]],
+        select_method: Callable[[Stub], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         *,
-        repetition: Repetition = Repetition.NONE,
-    ) -> Answer:
+        idempotency: Idempotency = Idempotency.READ_ONLY,
+    ) -> Response:
         """Call until a coordinator answers, unless a second attempt could make a change twice."""
-        deadline, unsure = time.monotonic() + FAILOVER_S, False
+        deadline, maybe_applied = time.monotonic() + FAILOVER_S, False
         while True:
-            with after_change(LOST_ATTEMPT, happened=unsure):
+            with wrap_errors_after_change(LOST_ATTEMPT, happened=maybe_applied):
                 try:
-                    return await self._connections.call(self._address, select, request, operation, self._timeout_s)
+                    return await self._connections.call_unary(
+                        self._address, select_method, request, operation, self._timeout_s
+                    )
                 except ServerOverloaded:
                     if time.monotonic() >= deadline:
                         raise
-                    await asyncio.sleep(_PAUSE_S)
+                    await asyncio.sleep(_RETRY_PAUSE_S)
                 except (NotLeading, Unavailable, DeadlineExceeded) as error:
-                    await self._move_on(error, deadline, repetition)
-                    unsure |= repetition is not Repetition.NONE and ambiguous(error)
+                    await self._fail_over_or_raise(error, deadline, idempotency)
+                    maybe_applied |= idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
 
-    async def _pages(
-        self, select: Callable[[Stub], UnaryUnaryMultiCallable[Request, Answer]], request: Request, operation: str
-    ) -> builtins.list[Answer]:
+    async def _fetch_all_pages(
+        self,
+        select_method: Callable[[Stub], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+        operation: str,
+    ) -> builtins.list[Response]:
         """Return all pages of a list."""
         pages = []
-        asked: Any = request
+        paged_request: Any = request
         while True:
             try:
-                page: Any = await self._call(select, request, operation)
+                page: Any = await self._call_with_failover(select_method, request, operation)
             except DeadlineExceeded as error:
                 # A list changes nothing, so its outcome is not in doubt: the caller can simply try again.
-                detail, asked_of = "the coordinator did not finish the request", ", ".join(self._addresses)
-                raise Unavailable(addresses=asked_of, seconds=error.fields.get("seconds"), detail=detail) from None
+                detail, addresses = "the coordinator did not finish the request", ", ".join(self._addresses)
+                raise Unavailable(addresses=addresses, seconds=error.fields.get("seconds"), detail=detail) from None
             pages.append(page)
             if not page.next_page_token:
                 return pages
-            asked.page_token = page.next_page_token
+            paged_request.page_token = page.next_page_token
 
-    async def _read(
+    async def _stream_with_failover(
         self,
-        select: Callable[[Stub], UnaryStreamMultiCallable[Request, Answer]],
+        select_method: Callable[[Stub], UnaryStreamMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         *,
-        repetition: Repetition = Repetition.NONE,
-    ) -> AsyncGenerator[Answer, None]:
+        idempotency: Idempotency = Idempotency.READ_ONLY,
+    ) -> AsyncGenerator[Response, None]:
         """Yield the answers of a stream. Try other coordinators only before the first answer."""
-        deadline, unsure = time.monotonic() + FAILOVER_S, False
+        deadline, maybe_applied = time.monotonic() + FAILOVER_S, False
         while True:
-            answers = self._answers(select, request, operation)
-            answered = False
+            responses = self._open_stream(select_method, request, operation)
+            has_response = False
             try:
-                async for answer in answers:
-                    answered = True
-                    yield answer
+                async for response in responses:
+                    has_response = True
+                    yield response
             except (NotLeading, Unavailable, DeadlineExceeded) as error:
-                if answered:
-                    self.turn_to_another(error)
+                if has_response:
+                    self.switch_coordinator(error)
                     raise
-                await self._move_on(error, deadline, repetition)
-                unsure |= repetition is not Repetition.NONE and ambiguous(error)
+                await self._fail_over_or_raise(error, deadline, idempotency)
+                maybe_applied |= idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
             except QuiesceError:
-                with after_change(LOST_ATTEMPT, happened=unsure and not answered):
+                with wrap_errors_after_change(LOST_ATTEMPT, happened=maybe_applied and not has_response):
                     raise
             else:
                 return
             finally:
-                await answers.aclose()
+                await responses.aclose()
 
-    def _answers(
+    def _open_stream(
         self,
-        select: Callable[[Stub], UnaryStreamMultiCallable[Any, Answer] | StreamStreamMultiCallable[Any, Answer]],
+        select_method: Callable[
+            [Stub], UnaryStreamMultiCallable[Any, Response] | StreamStreamMultiCallable[Any, Response]
+        ],
         request: Any,
         operation: str,
-    ) -> AsyncGenerator[Answer, None]:
-        return self._connections.read(
-            self._address, select, request, operation, first_s=self._idle_s, idle_s=self._idle_s
+    ) -> AsyncGenerator[Response, None]:
+        return self._connections.read_stream(
+            self._address, select_method, request, operation, first_timeout_s=self._idle_s, idle_timeout_s=self._idle_s
         )
 
-    async def _move_on(
-        self, error: NotLeading | Unavailable | DeadlineExceeded, deadline: float, repetition: Repetition
+    async def _fail_over_or_raise(
+        self, error: NotLeading | Unavailable | DeadlineExceeded, deadline: float, idempotency: Idempotency
     ) -> None:
         """Switch to another coordinator. Raise `error` instead if a further attempt is impossible or unsafe."""
         # Another coordinator has named this address. If all have restarted with new addresses, that leader is gone.
-        named = self._address not in self._addresses
+        was_redirected = self._address not in self._addresses
         # Switch even if the error is raised. Otherwise the next call would wait for the same silent process.
-        self.turn_to_another(error)
-        safe = repetition is not Repetition.TWICE or (isinstance(error, Unavailable) and error.never_sent)
-        again = isinstance(error, NotLeading) or (safe and (named or len(self._addresses) > 1))
-        if not again or time.monotonic() >= deadline:
+        self.switch_coordinator(error)
+        safe = idempotency is not Idempotency.NOT_IDEMPOTENT or (isinstance(error, Unavailable) and error.never_sent)
+        can_retry = isinstance(error, NotLeading) or (safe and (was_redirected or len(self._addresses) > 1))
+        if not can_retry or time.monotonic() >= deadline:
             raise error
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_PAUSE_S)
 
-    def turn_to_another(self, error: QuiesceError) -> None:
+    def switch_coordinator(self, error: QuiesceError) -> None:
         """Send the next call to the leader that `error` names, or else to the next configured coordinator."""
-        known = self._addresses
-        at = known.index(self._address) if self._address in known else -1
-        self._address = error.fields.get("leader_address") or known[(at + 1) % len(known)]
+        addresses = self._addresses
+        index = addresses.index(self._address) if self._address in addresses else -1
+        self._address = error.fields.get("leader_address") or addresses[(index + 1) % len(addresses)]
 
 
 class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
@@ -257,7 +264,7 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         Raises:
             WrongCluster, LeaseInUse, ClusterDegraded, UnknownNode, RepositoryUnusable, ...: the backup was refused.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             backup_pb2.CreateBackupRequest,
             repository=repository,
             databases=databases,
@@ -271,7 +278,11 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             # If this request is repeated after a lost answer, it follows the job that the first request started.
             request_id=uuid.uuid4().hex,
         )
-        return self._follow(self._read(lambda stub: stub.Create, request, "the backup", repetition=Repetition.SAME))
+        return self._follow_job_progress(
+            self._stream_with_failover(
+                lambda stub: stub.Create, request, "the backup", idempotency=Idempotency.IDEMPOTENT
+            )
+        )
 
     async def preview(
         self, *, databases: Sequence[str] = (), node_id: int = 0, drain: Drain.ValueType = DRAIN_AUTO
@@ -281,60 +292,66 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         Raises:
             LeaseInUse, ClusterDegraded, UnknownNode, ...: a backup would be refused.
         """
-        request = arguments.message(backup_pb2.PreviewBackupRequest, databases=databases, node_id=node_id, drain=drain)
+        request = arguments.build_message(
+            backup_pb2.PreviewBackupRequest, databases=databases, node_id=node_id, drain=drain
+        )
         return [
-            *(await self._call(lambda stub: stub.Preview, request, "asking for a preview of the backup")).candidates
+            *(
+                await self._call_with_failover(lambda stub: stub.Preview, request, "asking for a preview of the backup")
+            ).candidates
         ]
 
     def watch(self, job_id: str) -> AsyncIterator[JobProgress]:
         """Yield the progress of a job until it ends, even if another coordinator takes it over."""
-        return self._follow(self._watch(job_id))
+        return self._follow_job_progress(self._open_watch_stream(job_id))
 
-    def _watch(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
-        request = arguments.message(backup_pb2.WatchJobRequest, job_id=job_id)
-        return self._read(lambda stub: stub.Watch, request, "watching the job")
+    def _open_watch_stream(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
+        request = arguments.build_message(backup_pb2.WatchJobRequest, job_id=job_id)
+        return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the job")
 
-    async def _follow(self, answers: AsyncGenerator[JobProgress, None]) -> AsyncGenerator[JobProgress, None]:
+    async def _follow_job_progress(
+        self, stream: AsyncGenerator[JobProgress, None]
+    ) -> AsyncGenerator[JobProgress, None]:
         """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
-        job_id, lost_at = "", 0.0
+        job_id, disconnected_s = "", 0.0
         while True:
             try:
-                async with contextlib.aclosing(answers):
-                    async for answer in answers:
-                        job_id, lost_at = answer.job.id, 0.0
-                        yield answer
+                async with contextlib.aclosing(stream):
+                    async for progress in stream:
+                        job_id, disconnected_s = progress.job.id, 0.0
+                        yield progress
                 return
             except (NotLeading, JobTakenOver, Unavailable, DeadlineExceeded) as error:
                 now = time.monotonic()
-                lost_at = lost_at or now
-                if not job_id or now - lost_at >= FAILOVER_S:
+                disconnected_s = disconnected_s or now
+                if not job_id or now - disconnected_s >= FAILOVER_S:
                     raise
                 if isinstance(error, JobTakenOver):
-                    self.turn_to_another(error)
-                await asyncio.sleep(_AGAIN_S)
-                answers = self._watch(job_id)
+                    self.switch_coordinator(error)
+                await asyncio.sleep(_REWATCH_PAUSE_S)
+                stream = self._open_watch_stream(job_id)
             except (NotAuthenticated, NotAllowed, ServerOverloaded):
-                with after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
+                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
                     raise
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job."""
-        return await self._call(
+        return await self._call_with_failover(
             lambda stub: stub.Cancel,
-            arguments.message(backup_pb2.CancelJobRequest, job_id=job_id),
+            arguments.build_message(backup_pb2.CancelJobRequest, job_id=job_id),
             "cancelling the job",
-            repetition=Repetition.SAME,
+            idempotency=Idempotency.IDEMPOTENT,
         )
 
     async def get(self, job_id: str) -> Job:
         """Return one job with all its steps. UnknownJob if no job has this id."""
-        request = arguments.message(backup_pb2.GetJobRequest, job_id=job_id)
-        return await self._call(lambda stub: stub.Get, request, "showing the job")
+        request = arguments.build_message(backup_pb2.GetJobRequest, job_id=job_id)
+        return await self._call_with_failover(lambda stub: stub.Get, request, "showing the job")
 
     async def list(self, *, limit: int = 0) -> builtins.list[Job]:
         """Return the jobs, the newest first."""
-        request = arguments.message(backup_pb2.ListJobsRequest, limit=limit)
-        pages = await self._pages(lambda stub: stub.List, request, "listing the jobs")
+        request = arguments.build_message(backup_pb2.ListJobsRequest, limit=limit)
+        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the jobs")
         return [job for page in pages for job in page.jobs]
 
 
@@ -346,8 +363,8 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
 
     async def list(self, repository: str = "") -> builtins.list[SnapshotSummary]:
         """Return the snapshots in a repository."""
-        request = arguments.message(snapshot_pb2.ListSnapshotsRequest, repository=repository)
-        pages = await self._pages(lambda stub: stub.List, request, "listing the snapshots")
+        request = arguments.build_message(snapshot_pb2.ListSnapshotsRequest, repository=repository)
+        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the snapshots")
         return [snapshot for page in pages for snapshot in page.snapshots]
 
     async def get(self, snapshot_id: str, *, repository: str = "", cluster_id: str = "") -> SnapshotDetails:
@@ -362,19 +379,21 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             UnknownSnapshot: there is no such snapshot.
             SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several histories.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             snapshot_pb2.GetSnapshotRequest,
             repository=repository,
             snapshot_id=snapshot_id,
             cluster_id=cluster_id,
             max_response_bytes=MESSAGE_BYTES,
         )
-        return await self._call(lambda stub: stub.Get, request, "showing the snapshot")
+        return await self._call_with_failover(lambda stub: stub.Get, request, "showing the snapshot")
 
     def verify(self, snapshot_id: str, *, repository: str = "") -> AsyncIterator[VerifyProgress]:
         """Read and check every object of a snapshot. DamagedObject names the first damaged one."""
-        request = arguments.message(snapshot_pb2.VerifySnapshotRequest, repository=repository, snapshot_id=snapshot_id)
-        return self._read(lambda stub: stub.Verify, request, "the check of the snapshot")
+        request = arguments.build_message(
+            snapshot_pb2.VerifySnapshotRequest, repository=repository, snapshot_id=snapshot_id
+        )
+        return self._stream_with_failover(lambda stub: stub.Verify, request, "the check of the snapshot")
 
     def restore(
         self,
@@ -389,23 +408,29 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         `members` contains the address of each node by its id. `exclusions` names databases and indexes to leave out.
         """
         if not isinstance(members, Mapping):
-            raise arguments.wrong("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
-        request = arguments.message(
+            raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
+        request = arguments.build_message(
             snapshot_pb2.RestoreSnapshotRequest,
             repository=repository,
             snapshot_id=snapshot_id,
             members=[
-                arguments.message(Member, node_id=node_id, address=address) for node_id, address in members.items()
+                arguments.build_message(Member, node_id=node_id, address=address)
+                for node_id, address in members.items()
             ],
             exclusions=exclusions,
         )
-        return self._read(lambda stub: stub.Restore, request, "the restore", repetition=Repetition.TWICE)
+        return self._stream_with_failover(
+            lambda stub: stub.Restore, request, "the restore", idempotency=Idempotency.NOT_IDEMPOTENT
+        )
 
     async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
         """Let the cluster back up after HistoryConflict. Return the snapshots of the other histories, which stay."""
-        request = arguments.message(snapshot_pb2.ConfirmNewHistoryRequest, repository=repository, dry_run=dry_run)
-        return await self._call(
-            lambda stub: stub.ConfirmNewHistory, request, "confirming the new history", repetition=Repetition.TWICE
+        request = arguments.build_message(snapshot_pb2.ConfirmNewHistoryRequest, repository=repository, dry_run=dry_run)
+        return await self._call_with_failover(
+            lambda stub: stub.ConfirmNewHistory,
+            request,
+            "confirming the new history",
+            idempotency=Idempotency.NOT_IDEMPOTENT,
         )
 
     async def hand_over(
@@ -417,17 +442,19 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             UnknownSnapshot, SeveralClusters: `cluster_id` does not mean exactly one other cluster with snapshots.
             NotAllowed: a snapshot is outside the history of this cluster, and the caller lacks the right `purge`.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             snapshot_pb2.HandOverSnapshotsRequest, repository=repository, cluster_id=cluster_id, dry_run=dry_run
         )
-        return await self._call(
-            lambda stub: stub.HandOver, request, "handing over the snapshots", repetition=Repetition.TWICE
+        return await self._call_with_failover(
+            lambda stub: stub.HandOver, request, "handing over the snapshots", idempotency=Idempotency.NOT_IDEMPOTENT
         )
 
     async def explain(self, snapshot_id: str, *, repository: str = "") -> SnapshotExplanation:
         """Return why a snapshot is kept or will be removed. Raises UnknownSnapshot."""
-        request = arguments.message(snapshot_pb2.ExplainSnapshotRequest, repository=repository, snapshot_id=snapshot_id)
-        return await self._call(lambda stub: stub.Explain, request, "explaining the snapshot")
+        request = arguments.build_message(
+            snapshot_pb2.ExplainSnapshotRequest, repository=repository, snapshot_id=snapshot_id
+        )
+        return await self._call_with_failover(lambda stub: stub.Explain, request, "explaining the snapshot")
 
     async def delete(self, snapshot_id: str, *, repository: str = "", force: bool = False) -> None:
         """Remove a snapshot.
@@ -438,10 +465,12 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
             LastSnapshot: it is the last undamaged snapshot of its cluster or its policy, and `force` is not set.
             NotAllowed: the deletion needs `force`, and the caller lacks the right `purge`.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             snapshot_pb2.DeleteSnapshotRequest, repository=repository, snapshot_id=snapshot_id, force=force
         )
-        await self._call(lambda stub: stub.Delete, request, "deleting the snapshot", repetition=Repetition.TWICE)
+        await self._call_with_failover(
+            lambda stub: stub.Delete, request, "deleting the snapshot", idempotency=Idempotency.NOT_IDEMPOTENT
+        )
 
     async def pin(self, snapshot_id: str, reason: str, *, by: str = "", repository: str = "") -> str:
         """Protect a snapshot from removal until it is unpinned, and return its id.
@@ -449,24 +478,30 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         Raises:
             UnknownSnapshot, SnapshotBeingRemoved: the snapshot does not exist, or is being removed.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             snapshot_pb2.PinSnapshotRequest, repository=repository, snapshot_id=snapshot_id, reason=reason, by=by
         )
         return (
-            await self._call(lambda stub: stub.Pin, request, "pinning the snapshot", repetition=Repetition.TWICE)
+            await self._call_with_failover(
+                lambda stub: stub.Pin, request, "pinning the snapshot", idempotency=Idempotency.NOT_IDEMPOTENT
+            )
         ).snapshot_id
 
     async def unpin(self, snapshot_id: str, *, repository: str = "") -> int:
         """Remove the pins that `pin` has added to a snapshot, and return their number. Needs the right `purge`."""
-        request = arguments.message(snapshot_pb2.UnpinSnapshotRequest, repository=repository, snapshot_id=snapshot_id)
+        request = arguments.build_message(
+            snapshot_pb2.UnpinSnapshotRequest, repository=repository, snapshot_id=snapshot_id
+        )
         return (
-            await self._call(lambda stub: stub.Unpin, request, "unpinning the snapshot", repetition=Repetition.TWICE)
+            await self._call_with_failover(
+                lambda stub: stub.Unpin, request, "unpinning the snapshot", idempotency=Idempotency.NOT_IDEMPOTENT
+            )
         ).pins
 
     async def list_repositories(self, repository: str = "") -> builtins.list[snapshot_pb2.RepositoryStatus]:
         """Return the expected and the actual protection of one repository of the coordinator; empty: of all."""
-        request = arguments.message(snapshot_pb2.ListRepositoriesRequest, repository=repository)
-        pages = await self._pages(lambda stub: stub.ListRepositories, request, "listing the repositories")
+        request = arguments.build_message(snapshot_pb2.ListRepositoriesRequest, repository=repository)
+        pages = await self._fetch_all_pages(lambda stub: stub.ListRepositories, request, "listing the repositories")
         return [status for page in pages for status in page.repositories]
 
     async def accept_repository(self, repository: str, actual: RepositoryProtection) -> snapshot_pb2.RepositoryStatus:
@@ -475,15 +510,15 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         Raises:
             RepositoryChanged: the repository has changed again.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             snapshot_pb2.AcceptRepositoryRequest,
             repository=repository,
             id=actual.id,
             encrypted=actual.encrypted,
             lock_days=actual.lock_days,
         )
-        return await self._call(
-            lambda stub: stub.AcceptRepository, request, "accepting the repository", repetition=Repetition.SAME
+        return await self._call_with_failover(
+            lambda stub: stub.AcceptRepository, request, "accepting the repository", idempotency=Idempotency.IDEMPOTENT
         )
 
 
@@ -500,11 +535,11 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
         """
-        return await self._call(
+        return await self._call_with_failover(
             lambda stub: stub.Create,
-            arguments.message(policy_pb2.CreatePolicyRequest, spec=spec),
+            arguments.build_message(policy_pb2.CreatePolicyRequest, spec=spec),
             "creating the policy",
-            repetition=Repetition.TWICE,
+            idempotency=Idempotency.NOT_IDEMPOTENT,
         )
 
     async def update(self, name: str, spec: PolicySpec, fields: Sequence[str]) -> Policy:
@@ -519,59 +554,63 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
             InvalidRequest: a setting is invalid.
             UnknownDatabase: a database does not exist.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             policy_pb2.UpdatePolicyRequest,
             name=name,
             spec=spec,
-            fields=arguments.message(FieldMask, paths=arguments.items("fields", fields, "names of fields")),
+            fields=arguments.build_message(FieldMask, paths=arguments.check_list("fields", fields, "names of fields")),
         )
-        return await self._call(lambda stub: stub.Update, request, "changing the policy", repetition=Repetition.SAME)
+        return await self._call_with_failover(
+            lambda stub: stub.Update, request, "changing the policy", idempotency=Idempotency.IDEMPOTENT
+        )
 
     async def list(self) -> builtins.list[Policy]:
         """Return all policies, ordered by name, without their histories."""
-        pages = await self._pages(lambda stub: stub.List, policy_pb2.ListPoliciesRequest(), "listing policies")
+        pages = await self._fetch_all_pages(
+            lambda stub: stub.List, policy_pb2.ListPoliciesRequest(), "listing policies"
+        )
         return [policy for page in pages for policy in page.policies]
 
     async def get(self, name: str) -> Policy:
         """Return one policy."""
-        return await self._call(
-            lambda stub: stub.Get, arguments.message(policy_pb2.GetPolicyRequest, name=name), "showing the policy"
+        return await self._call_with_failover(
+            lambda stub: stub.Get, arguments.build_message(policy_pb2.GetPolicyRequest, name=name), "showing the policy"
         )
 
     async def pause(self, name: str) -> Policy:
         """Pause a policy. It starts no further runs."""
-        return await self._call(
+        return await self._call_with_failover(
             lambda stub: stub.Pause,
-            arguments.message(policy_pb2.PausePolicyRequest, name=name),
+            arguments.build_message(policy_pb2.PausePolicyRequest, name=name),
             "pausing the policy",
-            repetition=Repetition.SAME,
+            idempotency=Idempotency.IDEMPOTENT,
         )
 
     async def resume(self, name: str) -> Policy:
         """Resume a paused policy."""
-        return await self._call(
+        return await self._call_with_failover(
             lambda stub: stub.Resume,
-            arguments.message(policy_pb2.ResumePolicyRequest, name=name),
+            arguments.build_message(policy_pb2.ResumePolicyRequest, name=name),
             "resuming the policy",
-            repetition=Repetition.SAME,
+            idempotency=Idempotency.IDEMPOTENT,
         )
 
     async def run(self, name: str) -> Policy:
         """Start a run now, or after the current run has ended."""
-        return await self._call(
+        return await self._call_with_failover(
             lambda stub: stub.Run,
-            arguments.message(policy_pb2.RunPolicyRequest, name=name),
+            arguments.build_message(policy_pb2.RunPolicyRequest, name=name),
             "running the policy",
-            repetition=Repetition.TWICE,
+            idempotency=Idempotency.NOT_IDEMPOTENT,
         )
 
     async def delete(self, name: str) -> None:
         """Delete a policy. Its snapshots stay."""
-        await self._call(
+        await self._call_with_failover(
             lambda stub: stub.Delete,
-            arguments.message(policy_pb2.DeletePolicyRequest, name=name),
+            arguments.build_message(policy_pb2.DeletePolicyRequest, name=name),
             "deleting the policy",
-            repetition=Repetition.TWICE,
+            idempotency=Idempotency.NOT_IDEMPOTENT,
         )
 
     async def list_next_runs(self, name: str = "", *, count: int = 10, since_ms: int = 0) -> builtins.list[NextRun]:
@@ -579,8 +618,10 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
 
         With `since_ms`, in Unix milliseconds, the list begins with the runs that were due after this time.
         """
-        request = arguments.message(policy_pb2.ListNextRunsRequest, name=name, count=count, since_ms=since_ms)
-        return [*(await self._call(lambda stub: stub.ListNextRuns, request, "asking for the next runs")).runs]
+        request = arguments.build_message(policy_pb2.ListNextRunsRequest, name=name, count=count, since_ms=since_ms)
+        return [
+            *(await self._call_with_failover(lambda stub: stub.ListNextRuns, request, "asking for the next runs")).runs
+        ]
 
 
 class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
@@ -594,25 +635,29 @@ class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
 
         With `after_next_run`, it is what they will do after the next scheduled backup.
         """
-        request = arguments.message(retention_pb2.PlanRetentionRequest, policy=policy, after_next_run=after_next_run)
-        pages = await self._pages(lambda stub: stub.Plan, request, "planning the retention")
+        request = arguments.build_message(
+            retention_pb2.PlanRetentionRequest, policy=policy, after_next_run=after_next_run
+        )
+        pages = await self._fetch_all_pages(lambda stub: stub.Plan, request, "planning the retention")
         return [decision for page in pages for decision in page.decisions]
 
     async def apply(self, policy: str) -> ApplyRetentionResponse:
         """Remove the snapshots that the rules of a policy do not keep. Raises UnknownPolicy."""
-        request = arguments.message(retention_pb2.ApplyRetentionRequest, policy=policy)
-        return await self._call(
-            lambda stub: stub.Apply, request, "carrying out the retention", repetition=Repetition.SAME
+        request = arguments.build_message(retention_pb2.ApplyRetentionRequest, policy=policy)
+        return await self._call_with_failover(
+            lambda stub: stub.Apply, request, "carrying out the retention", idempotency=Idempotency.IDEMPOTENT
         )
 
     async def collect(
         self, *, repository: str = "", dry_run: bool = False, grace_ms: int | None = None
     ) -> CollectGarbageResponse:
         """Remove objects that no snapshot has referenced during the grace period."""
-        request = arguments.message(
+        request = arguments.build_message(
             retention_pb2.CollectGarbageRequest, repository=repository, dry_run=dry_run, grace_ms=grace_ms
         )
-        return await self._call(lambda stub: stub.Collect, request, "collecting garbage", repetition=Repetition.SAME)
+        return await self._call_with_failover(
+            lambda stub: stub.Collect, request, "collecting garbage", idempotency=Idempotency.IDEMPOTENT
+        )
 
 
 class Drills(CoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
@@ -632,36 +677,38 @@ class Drills(CoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
             DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
             DrillFailed, DamagedObject: the snapshot did not pass the drill; the error says why.
         """
-        request = arguments.message(
+        request = arguments.build_message(
             drill_pb2.RunDrillRequest, snapshot_id=snapshot_id, repository=repository, policy=policy
         )
-        return self._read(lambda stub: stub.Run, request, "the drill", repetition=Repetition.TWICE)
+        return self._stream_with_failover(
+            lambda stub: stub.Run, request, "the drill", idempotency=Idempotency.NOT_IDEMPOTENT
+        )
 
     async def list(self, *, limit: int = 0) -> builtins.list[DrillReport]:
         """Return the restore drills, the newest first."""
-        request = arguments.message(drill_pb2.ListDrillsRequest, limit=limit)
-        pages = await self._pages(lambda stub: stub.List, request, "listing the drills")
+        request = arguments.build_message(drill_pb2.ListDrillsRequest, limit=limit)
+        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the drills")
         return [drill for page in pages for drill in page.drills]
 
 
-class _Window:
+class _UploadWindow:
     """Flow control of an upload: the client sends only as many bytes as the coordinator has permitted.
 
     So no message is in flight when the coordinator refuses the upload (grpc/grpc#36066).
     """
 
     def __init__(self) -> None:
-        self._end = 0
-        self._opened = asyncio.Event()
+        self._limit_bytes = 0
+        self._advanced = asyncio.Event()
 
-    def received(self, size: int) -> None:
-        self._end = size + WINDOW_BYTES
-        self._opened.set()
+    def acknowledge_bytes(self, received_bytes: int) -> None:
+        self._limit_bytes = received_bytes + WINDOW_BYTES
+        self._advanced.set()
 
-    async def opened_to(self, end: int) -> None:
-        while end > self._end:
-            self._opened.clear()
-            await self._opened.wait()
+    async def wait_for_send_window(self, end_offset: int) -> None:
+        while end_offset > self._limit_bytes:
+            self._advanced.clear()
+            await self._advanced.wait()
 
 
 class Transfers(CoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
@@ -680,7 +727,7 @@ class Transfers(CoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
         Raises:
             FileUnusable: the file cannot be read.
             TransferRefused: the coordinator runs too many transfers, or the file is too large for it.
-            QuiesceError: the errors of `quiesce.orientdb.import_export`.
+            QuiesceError: the errors of `quiesce_core.orientdb.import_database`.
         """
         try:
             file = path.open("rb")
@@ -688,30 +735,30 @@ class Transfers(CoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
             raise FileUnusable(file=path, detail=error.strerror or error) from error
         with file:
             header = ImportHeader(database=database, file_name=str(path), settings=settings)
-            window = _Window()
+            window = _UploadWindow()
 
-            async def requests() -> AsyncIterator[ImportRequest]:
+            async def generate_requests() -> AsyncIterator[ImportRequest]:
                 yield ImportRequest(header=header)
-                sent = 0
+                sent_bytes = 0
                 while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
-                    sent += len(data)
-                    await window.opened_to(sent)
+                    sent_bytes += len(data)
+                    await window.wait_for_send_window(sent_bytes)
                     yield ImportRequest(data=data)
 
-            answers = self._answers(lambda stub: stub.Import, requests(), "the import")
+            responses = self._open_stream(lambda stub: stub.Import, generate_requests(), "the import")
             try:
-                async for answer in answers:
-                    if answer.WhichOneof("event") == "received":
-                        window.received(answer.received)
-                    yield answer
+                async for response in responses:
+                    if response.WhichOneof("event") == "received":
+                        window.acknowledge_bytes(response.received)
+                    yield response
             finally:
-                await answers.aclose()
+                await responses.aclose()
 
     def export(self, database: str, *, plain: bool = False) -> AsyncGenerator[ExportResponse, None]:
         """Yield the progress of an export, then the bytes of the file, then the report.
 
         Raises:
-            QuiesceError: the errors of `quiesce.orientdb.export_database`, and TransferRefused.
+            QuiesceError: the errors of `quiesce_core.orientdb.export_database`, and TransferRefused.
         """
         request = ExportRequest(database=database, plain=plain)
-        return self._answers(lambda stub: stub.Export, request, "the export")
+        return self._open_stream(lambda stub: stub.Export, request, "the export")

@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 # Returns the new fields of a record, or None if the record must stay as it is.
 ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]
-_FUNCTION = 'a function, such as `lambda person: {**person, "born": 1815}`'
+_FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
 
 
 class RecordChange:
-    """One call of `AsyncClient.change`. The caller repeats `read`, the function and `write` until `record` is set.
+    """One call of `AsyncClient.change`. The caller repeats `read_document`, the function and `write_if_unchanged` until `record` is set.
 
     The function is called by the caller, because a blocking client calls it in another thread than its own requests.
     """
@@ -27,77 +27,79 @@ class RecordChange:
         self, client: AsyncClient, database: str, rid: RID, function: ChangeFunction, timeout_s: float | None
     ) -> None:
         if not callable(function):
-            raise arguments.wrong("function", _FUNCTION, function)
+            raise arguments.build_argument_error("function", _FUNCTION_HINT, function)
         self.function = function
         self._client = client
-        self._database = arguments.database(database)
-        self._rid = arguments.record_id("rid", rid)
-        self._timeout_s = client.timeout_s if timeout_s is None else arguments.seconds("timeout_s", timeout_s)
-        self._ends_s = time.monotonic() + self._timeout_s
+        self._database = arguments.check_database_name(database)
+        self._rid = arguments.check_record_id("rid", rid)
+        self._timeout_s = client.timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
+        self._deadline_s = time.monotonic() + self._timeout_s
         # The record that the function gets, and its fields.
-        self._read: Record | None = None
-        self._given = Document()
+        self._base_record: Record | None = None
+        self._base_document = Document()
         # Why the last write did not succeed.
         self._failure: StaleVersion | OutcomeUnknown | None = None
         # The record at the end of the change.
         self.record: Record | None = None
 
-    async def read(self) -> Document:
+    async def read_document(self) -> Document:
         """Return the current fields of the record.
 
         Raises:
             UnknownRecord: the record does not exist.
             OutcomeUnknown: the last write may have been applied.
         """
-        lost = self._failure if isinstance(self._failure, OutcomeUnknown) else None
-        timeout_s = self._remaining_s()
+        unknown_outcome = self._failure if isinstance(self._failure, OutcomeUnknown) else None
+        timeout_s = self._check_remaining_s()
         try:
             # This read waits until a lost write is settled: the write is visible now, or will never be applied.
-            found = (await self._client.get(self._database, [self._rid], timeout_s=timeout_s)).get(self._rid)
+            record = (await self._client.get(self._database, [self._rid], timeout_s=timeout_s)).get(self._rid)
         except QuiesceError:
-            if lost is not None:
-                raise lost from None
+            if unknown_outcome is not None:
+                raise unknown_outcome from None
             raise
-        if lost is not None and (found is None or self._read is None or found.version != self._read.version):
+        if unknown_outcome is not None and (
+            record is None or self._base_record is None or record.version != self._base_record.version
+        ):
             # The record has changed, perhaps by the lost write. The function must not be applied a second time.
-            raise lost
-        if found is None:
+            raise unknown_outcome
+        if record is None:
             raise UnknownRecord(rid=self._rid, database=self._database)
-        self._read, self._given = found, found.document()
-        return self._given
+        self._base_record, self._base_document = record, record.document()
+        return self._base_document
 
-    async def write(self, result: Mapping[str, Any] | None) -> None:
+    async def write_if_unchanged(self, new_fields: Mapping[str, Any] | None) -> None:
         """Write what the function has returned. After a conflict, `record` stays None."""
-        if self._read is None:
+        if self._base_record is None:
             raise AssertionError
-        before = encode_document(self._read.document())
-        if result is None:
-            if encode_document(self._given) != before:
+        old_body = encode_document(self._base_record.document())
+        if new_fields is None:
+            if encode_document(self._base_document) != old_body:
                 raise InvalidRequest(
                     detail="`function` has changed the document, but returned None: return the document"
                 )
-            self.record = self._read
+            self.record = self._base_record
             return
-        if not isinstance(result, Mapping):
+        if not isinstance(new_fields, Mapping):
             raise InvalidRequest(
-                detail=f"`function` must return a dict with all fields, or None, not {arguments.shown(result)}"
+                detail=f"`function` must return a dict with all fields, or None, not {arguments.describe_value(new_fields)}"
             )
-        if "@class" in self._read:
-            result = {"@class": self._read["@class"], **result}
-        body = encode_document(result, where=str(self._rid))
-        if body == before:
-            self.record = self._read
+        if "@class" in self._base_record:
+            new_fields = {"@class": self._base_record["@class"], **new_fields}
+        body = encode_document(new_fields, where=str(self._rid))
+        if body == old_body:
+            self.record = self._base_record
             return
-        change = update(self._rid, body, expected_version=self._read.version)
+        operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
-            [written] = await self._client.write(self._database, [change], timeout_s=self._remaining_s())
+            [written] = await self._client.write(self._database, [operation], timeout_s=self._check_remaining_s())
         except (StaleVersion, OutcomeUnknown) as error:
             self._failure = error
         else:
-            self.record = Record(self._rid, written.version, self._read.kind, body)
+            self.record = Record(self._rid, written.version, self._base_record.kind, body)
 
-    def _remaining_s(self) -> float:
-        remaining_s = self._ends_s - time.monotonic()
+    def _check_remaining_s(self) -> float:
+        remaining_s = self._deadline_s - time.monotonic()
         if remaining_s > 0:
             return remaining_s
         raise self._failure or NotApplied(detail=f"the function did not return within {self._timeout_s:g} s")

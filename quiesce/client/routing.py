@@ -1,4 +1,4 @@
-"""Chooses the node for each call. This is a pure core: `step` receives events, and `choose` returns a node.
+"""Chooses the node for each call. This is a pure core: `handle_event` receives events, and `choose_node` returns a node.
 
 It stores the members, the last reported leader, and which nodes failed or are drained. Times are seconds of a monotonic
 clock, passed in by the caller.
@@ -16,7 +16,7 @@ from random import Random
 BLOCK_S = 15.0
 
 
-class To(Enum):
+class RoutingTarget(Enum):
     """The nodes that may answer a call."""
 
     # Any node that serves.
@@ -28,7 +28,7 @@ class To(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class MembersSeen:
+class MembersReported:
     """A node reported the members with their ids, the leader's id (0: unknown), and the ids of removed nodes."""
 
     members: tuple[tuple[int, str], ...]
@@ -37,7 +37,7 @@ class MembersSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class DrainSeen:
+class DrainReported:
     """A node reported which node is drained (0: none) at a log index."""
 
     node_id: int
@@ -45,7 +45,7 @@ class DrainSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeAnswered:
+class NodeResponded:
     """A node answered. The answer may be an error that the request itself caused."""
 
     address: str
@@ -73,42 +73,42 @@ class NodeNotServing:
     address: str
 
 
-Event = MembersSeen | DrainSeen | NodeAnswered | NodeFailed | NodeNotLeading | NodeNotServing
-_NO_DRAIN = DrainSeen(0, 0)
+RoutingEvent = MembersReported | DrainReported | NodeResponded | NodeFailed | NodeNotLeading | NodeNotServing
+_NO_DRAIN = DrainReported(0, 0)
 
 
 @dataclass(slots=True)
-class _Peer:
+class _NodeHealth:
     failed_until: float = 0.0
-    out_until: float = 0.0
+    not_serving_until: float = 0.0
 
-    def blocked_until(self, to: To) -> float:
+    def get_blocked_until(self, target: RoutingTarget) -> float:
         # A drained node may still be the leader for a moment. Until then it accepts writes.
-        return max(self.failed_until, self.out_until) if to is To.SERVING else self.failed_until
+        return max(self.failed_until, self.not_serving_until) if target is RoutingTarget.SERVING else self.failed_until
 
 
 @dataclass(slots=True)
-class Routing:
+class Router:
     """Chooses nodes for calls."""
 
     seeds: Sequence[str]
     random: Random
     leader: str = ""
     # A node has named a leader that is not among the known members, so the members should be requested again.
-    doubtful: bool = False
+    members_stale: bool = False
     # Ids are never reused, so this set only grows. An answer with fewer removed ids is outdated.
-    _removed: frozenset[int] = frozenset()
-    _peers: dict[str, _Peer] = field(default_factory=dict)
+    _removed_ids: frozenset[int] = frozenset()
+    _peers: dict[str, _NodeHealth] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
-    _turn: int = 0
+    _round_robin_index: int = 0
     # The latest report. Like a failure, it counts for BLOCK_S seconds unless it is repeated.
-    _drain: DrainSeen = _NO_DRAIN
+    _drain: DrainReported = _NO_DRAIN
     _drain_until: float = 0.0
 
     def __post_init__(self) -> None:
-        self._peers = {address: _Peer() for address in self.seeds}
+        self._peers = {address: _NodeHealth() for address in self.seeds}
         # Clients that start together should not all begin with the same node.
-        self._turn = self.random.randrange(len(self.seeds))
+        self._round_robin_index = self.random.randrange(len(self.seeds))
 
     @property
     def members(self) -> dict[int, str]:
@@ -120,20 +120,22 @@ class Routing:
         """All addresses that can be called: the members, or the seeds until the members are known."""
         return list(self._peers)
 
-    def blocked(self, now_s: float) -> list[str]:
+    def list_blocked_nodes(self, now_s: float) -> list[str]:
         """Return the nodes that are avoided at the moment."""
-        return [address for address, peer in self._peers.items() if peer.blocked_until(To.SERVING) > now_s]
+        return [
+            address for address, peer in self._peers.items() if peer.get_blocked_until(RoutingTarget.SERVING) > now_s
+        ]
 
-    def step(self, event: Event, now_s: float) -> None:
+    def handle_event(self, event: RoutingEvent, now_s: float) -> None:
         """Process an event."""
         match event:
-            case MembersSeen(members, leader_id, removed):
-                if removed >= self._removed:
-                    self._removed = removed
-                    self._see_members(members, leader_id)
-            case DrainSeen() if event.log_index >= self._drain.log_index:
+            case MembersReported(members, leader_id, removed):
+                if removed >= self._removed_ids:
+                    self._removed_ids = removed
+                    self._update_members(members, leader_id)
+            case DrainReported() if event.log_index >= self._drain.log_index:
                 self._drain, self._drain_until = event, now_s + BLOCK_S
-            case NodeAnswered(address):
+            case NodeResponded(address):
                 if peer := self._peers.get(address):
                     peer.failed_until = 0.0
             case NodeFailed(address):
@@ -142,22 +144,22 @@ class Routing:
                 if self.leader == address:
                     self.leader = ""
             case NodeNotLeading(address, leader):
-                self._follow(address, leader)
+                self._follow_leader_hint(address, leader)
             case NodeNotServing(address):
                 if peer := self._peers.get(address):
-                    peer.failed_until, peer.out_until = 0.0, now_s + BLOCK_S
+                    peer.failed_until, peer.not_serving_until = 0.0, now_s + BLOCK_S
 
-    def serves(self, address: str) -> None:
+    def mark_serving(self, address: str) -> None:
         """Record that a probe found that a node serves."""
         if address in self._peers:
-            self._peers[address] = _Peer()
+            self._peers[address] = _NodeHealth()
 
-    def choose(self, to: To, now_s: float, tried: Collection[str] = ()) -> str | None:
+    def choose_node(self, target: RoutingTarget, now_s: float, tried: Collection[str] = ()) -> str | None:
         """Return the address of the next node to ask, or None if all suitable nodes are in `tried`."""
         leader = self._peers.get(self.leader)
-        if to is To.LEADER and leader is not None and leader.failed_until <= now_s:
+        if target is RoutingTarget.LEADER and leader is not None and leader.failed_until <= now_s:
             return self.leader if self.leader not in tried else None
-        candidates = [address for address, peer in self._peers.items() if peer.blocked_until(to) <= now_s]
+        candidates = [address for address, peer in self._peers.items() if peer.get_blocked_until(target) <= now_s]
         if now_s < self._drain_until and len(candidates) > 1:
             # The drained node stays a candidate if it is the last one, because it answers during a backup.
             drained = self._addresses.get(self._drain.node_id)
@@ -165,27 +167,27 @@ class Routing:
         if not candidates:
             # No node is known to serve. Try the node that failed the longest time ago, because it may have recovered.
             candidates = [
-                min(self._peers, key=lambda address: (address in tried, self._peers[address].blocked_until(to)))
+                min(self._peers, key=lambda address: (address in tried, self._peers[address].get_blocked_until(target)))
             ]
         untried = [address for address in candidates if address not in tried]
         if not untried:
             return None
-        self._turn += 1
-        return untried[self._turn % len(untried)]
+        self._round_robin_index += 1
+        return untried[self._round_robin_index % len(untried)]
 
-    def _see_members(self, members: Iterable[tuple[int, str]], leader_id: int) -> None:
+    def _update_members(self, members: Iterable[tuple[int, str]], leader_id: int) -> None:
         addresses = {node_id: address for node_id, address in members if address}
         if addresses:
             self._addresses = addresses
-            self._peers = {address: self._peers.get(address) or _Peer() for address in addresses.values()}
-            self.doubtful = False
+            self._peers = {address: self._peers.get(address) or _NodeHealth() for address in addresses.values()}
+            self.members_stale = False
         self.leader = self._addresses.get(leader_id, "")
 
-    def _follow(self, address: str, leader: str) -> None:
-        if leader != address and leader in self._peers:
-            self.leader = leader
+    def _follow_leader_hint(self, address: str, leader_hint: str) -> None:
+        if leader_hint != address and leader_hint in self._peers:
+            self.leader = leader_hint
             return
         # The named leader may be a new member. Only an answer to `Members` confirms that.
-        self.doubtful = self.doubtful or bool(leader)
+        self.members_stale = self.members_stale or bool(leader_hint)
         if self.leader == address:
             self.leader = ""

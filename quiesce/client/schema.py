@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from quiesce.records import arguments
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
     CreateProperty,
@@ -20,52 +20,55 @@ from quiesce.v1.database_pb2 import (
     SchemaChange,
 )
 
-_TYPE = 'a type such as "STRING", "INTEGER", "DATE" or "LINK"'
-_FIELDS = 'names of fields, such as ["name"]'
+_TYPE_HINT = 'a type such as "STRING", "INTEGER", "DATE" or "LINK"'
+_FIELDS_HINT = 'names of fields, such as ["name"]'
 
 
-def create_class(
+def build_class_change(
     name: str, extends: str | Sequence[str], *, abstract: bool, properties: Mapping[str, str]
 ) -> SchemaChange:
     """Return the change for `AsyncClient.create_class`."""
-    parents = [extends] if isinstance(extends, str) else arguments.items("extends", extends, "names of classes")
+    parents = [extends] if isinstance(extends, str) else arguments.check_list("extends", extends, "names of classes")
     if not isinstance(properties, Mapping):
-        raise arguments.wrong(
+        raise arguments.build_argument_error(
             "properties", 'a dict with the type of each property, such as {"name": "STRING"}', properties
         )
     definition = ClassDefinition(
-        name=arguments.text("name", name, "the name of a class"),
-        super_classes=[arguments.text("extends", parent, "the name of a class") for parent in parents],
+        name=arguments.check_text("name", name, "the name of a class"),
+        super_classes=[arguments.check_text("extends", parent, "the name of a class") for parent in parents],
         abstract=abstract,
-        properties=[_property(declared, type_) for declared, type_ in properties.items()],
+        properties=[_build_property_definition(property_name, type_) for property_name, type_ in properties.items()],
     )
     return SchemaChange(create_class=definition)
 
 
-def create_property(
+def build_property_change(
     class_name: str, name: str, type_: str, *, linked_class: str, mandatory: bool, not_null: bool
 ) -> SchemaChange:
     """Return the change for `AsyncClient.create_property`."""
-    declared = _property(name, type_)
-    declared.MergeFrom(
-        arguments.message(PropertyDefinition, linked_class=linked_class, mandatory=mandatory, not_null=not_null)
+    definition = _build_property_definition(name, type_)
+    definition.MergeFrom(
+        arguments.build_message(PropertyDefinition, linked_class=linked_class, mandatory=mandatory, not_null=not_null)
     )
-    class_name = arguments.text("class_name", class_name, "the name of a class")
-    return SchemaChange(create_property=CreateProperty(class_name=class_name, property=declared))
+    class_name = arguments.check_text("class_name", class_name, "the name of a class")
+    return SchemaChange(create_property=CreateProperty(class_name=class_name, property=definition))
 
 
-def create_index(class_name: str, fields: Sequence[str], name: str, *, unique: bool) -> SchemaChange:
+def build_index_change(class_name: str, fields: Sequence[str], name: str, *, unique: bool) -> SchemaChange:
     """Return the change for `AsyncClient.create_index`."""
-    fields = [arguments.text("fields", one, _FIELDS) for one in arguments.items("fields", fields, _FIELDS)]
-    class_name = arguments.text("class_name", class_name, "the name of a class")
+    fields = [
+        arguments.check_text("fields", field_name, _FIELDS_HINT)
+        for field_name in arguments.check_list("fields", fields, _FIELDS_HINT)
+    ]
+    class_name = arguments.check_text("class_name", class_name, "the name of a class")
     if not fields:
-        raise arguments.wrong("fields", f"a list of {_FIELDS}", fields)
+        raise arguments.build_argument_error("fields", f"a list of {_FIELDS_HINT}", fields)
     definition = IndexDefinition(
-        name=arguments.text("name", name or f"{class_name}.{'_'.join(fields)}", "the name of an index"),
+        name=arguments.check_text("name", name or f"{class_name}.{'_'.join(fields)}", "the name of an index"),
         type="UNIQUE" if unique else "NOTUNIQUE",
         algorithm="CELL_BTREE",
         class_name=class_name,
-        fields=[IndexField(name=one) for one in fields],
+        fields=[IndexField(name=field_name) for field_name in fields],
         maintained=True,
     )
     return SchemaChange(create_index=definition)
@@ -73,41 +76,41 @@ def create_index(class_name: str, fields: Sequence[str], name: str, *, unique: b
 
 def is_applied(change: SchemaChange, database: Database) -> bool:
     """Return whether a database has what a change creates. A class may have more properties than the change."""
-    classes = {lower_case(definition.name): definition for definition in database.classes}
+    classes = {to_lower_case(definition.name): definition for definition in database.classes}
     if change.HasField("create_class"):
-        wanted = change.create_class
-        found = classes.get(lower_case(wanted.name))
+        requested = change.create_class
+        existing = classes.get(to_lower_case(requested.name))
         return (
-            found is not None
-            and found.abstract == wanted.abstract
-            and _lower(found.super_classes) == _lower(wanted.super_classes)
-            and all(_has_property(found, declared) for declared in wanted.properties)
+            existing is not None
+            and existing.abstract == requested.abstract
+            and _lowercase_names(existing.super_classes) == _lowercase_names(requested.super_classes)
+            and all(_has_property(existing, declared) for declared in requested.properties)
         )
     if change.HasField("create_property"):
-        found = classes.get(lower_case(change.create_property.class_name))
-        return found is not None and _has_property(found, change.create_property.property)
+        existing = classes.get(to_lower_case(change.create_property.class_name))
+        return existing is not None and _has_property(existing, change.create_property.property)
     index = change.create_index
     return any(
-        known.name == index.name
-        and known.type == index.type
-        and lower_case(known.class_name) == lower_case(index.class_name)
-        and [part.name for part in known.fields] == [part.name for part in index.fields]
-        for known in database.indexes
+        existing_index.name == index.name
+        and existing_index.type == index.type
+        and to_lower_case(existing_index.class_name) == to_lower_case(index.class_name)
+        and [field.name for field in existing_index.fields] == [field.name for field in index.fields]
+        for existing_index in database.indexes
     )
 
 
-def _property(name: str, type_: str) -> PropertyDefinition:
-    name = arguments.text("name", name, "the name of a property")
-    return PropertyDefinition(name=name, type=arguments.text("type", type_, _TYPE).upper())
+def _build_property_definition(name: str, type_: str) -> PropertyDefinition:
+    name = arguments.check_text("name", name, "the name of a property")
+    return PropertyDefinition(name=name, type=arguments.check_text("type", type_, _TYPE_HINT).upper())
 
 
-def _has_property(definition: ClassDefinition, wanted: PropertyDefinition) -> bool:
-    def parts(declared: PropertyDefinition) -> tuple[object, ...]:
-        linked_class = lower_case(declared.linked_class)
+def _has_property(definition: ClassDefinition, requested: PropertyDefinition) -> bool:
+    def to_comparison_key(declared: PropertyDefinition) -> tuple[object, ...]:
+        linked_class = to_lower_case(declared.linked_class)
         return declared.name, declared.type.upper(), linked_class, declared.mandatory, declared.not_null
 
-    return any(parts(found) == parts(wanted) for found in definition.properties)
+    return any(to_comparison_key(existing) == to_comparison_key(requested) for existing in definition.properties)
 
 
-def _lower(names: Sequence[str]) -> list[str]:
-    return [lower_case(name) for name in names]
+def _lowercase_names(names: Sequence[str]) -> list[str]:
+    return [to_lower_case(name) for name in names]

@@ -15,16 +15,16 @@ from contextlib import contextmanager
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from quiesce.client.answers import Written
-from quiesce.client.calls import Attempts, Calls, Repetition, ambiguous
-from quiesce.client.connections import Answer, Connection, Request
+from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
+from quiesce.client.connections import Connection, Request, Response
+from quiesce.client.results import WriteResult
 from quiesce.errors import Overloaded, QuiesceError, ViewClosed
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.execution import ChangingStatement, CommandResult, run_command, run_query
+from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse
+from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Select
 from quiesce.v1 import record_pb2
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from quiesce.client.client import AsyncClient
 
 # Maximum number of records for one index key. If a key has more, the query scans the class.
-LOOKUP_RECORDS = 10_000
+MAX_LOOKUP_RECORDS = 10_000
 _OPERATION = "the query"
 # The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
 _STEP_ROWS = 250
@@ -45,45 +45,47 @@ _STEP_S = 0.01
 Result = TypeVar("Result")
 
 
-class Loop(Protocol):
+class CoroutineRunner(Protocol):
     """The event loop of a client, as another thread uses it."""
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop, and wait for its result."""
 
-    def start(self, work: Coroutine[Any, Any, object]) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine in the loop, and do not wait."""
 
 
-def query(
+def execute_query(
     client: AsyncClient,
-    loop: Loop,
+    loop: CoroutineRunner,
     database: str,
     statement: str | Select,
     values: Sequence[Any] = (),
-    named: Mapping[str, Any] | None = None,
+    named_values: Mapping[str, Any] | None = None,
 ) -> Generator[Row]:
     """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
-    return run_query(ClientDatabase(client, loop, database), _parsed(statement, values, named))
+    return run_query(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
 
 
-def command(
+def execute_command(
     client: AsyncClient,
-    loop: Loop,
+    loop: CoroutineRunner,
     database: str,
-    statement: str | ChangingStatement,
+    statement: str | WriteStatement,
     values: Sequence[Any] = (),
-    named: Mapping[str, Any] | None = None,
+    named_values: Mapping[str, Any] | None = None,
 ) -> CommandResult:
     """Parse and run a statement that changes something. AsyncClient.command describes the arguments and errors."""
-    return run_command(ClientDatabase(client, loop, database), _parsed(statement, values, named))
+    return run_command(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
 
 
-def _parsed(statement: object, values: Sequence[Any], named: Mapping[str, Any] | None) -> object:
+def _parse_statement(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
     if isinstance(statement, str) and statement.strip():
-        return parse(statement, parameters=Parameters(values, named))
+        return parse_statement(statement, parameters=Parameters(values, named_values))
     if not is_dataclass(statement):
-        raise arguments.wrong("statement", 'the text of a statement, such as "SELECT FROM Person"', statement)
+        raise arguments.build_argument_error(
+            "statement", 'the text of a statement, such as "SELECT FROM Person"', statement
+        )
     return statement
 
 
@@ -91,43 +93,44 @@ class StatementThread:
     """Runs one statement in a thread, for a client whose event loop must not wait.
 
     It is a thread of its own. In a pool, statements that wait for a place on a node could take the threads that other
-    statements need to end. A caller that runs only whole statements, with `result`, may pass a pool to limit them.
+    statements need to end. A caller that runs only whole statements, with `run_statement`, may pass a pool to limit
+    them.
     """
 
     def __init__(self, pool: ThreadPoolExecutor | None = None) -> None:
         self._loop = asyncio.get_running_loop()
-        self._thread = pool or ThreadPoolExecutor(1, "quiesce-statement")
-        self._shared = pool is not None
+        self._executor = pool or ThreadPoolExecutor(1, "quiesce-statement")
+        self._is_shared_pool = pool is not None
         self._lock = threading.Lock()
         self._running: Future[Any] | None = None
         self._cancelled = False
 
-    async def result(self, work: Callable[[], Result]) -> Result:
+    async def run_statement(self, execute: Callable[[], Result]) -> Result:
         """Run a whole statement, and return its result."""
         try:
-            return await self._step(work)
+            return await self._run_in_thread(execute)
         finally:
-            if not self._shared:
-                self._thread.shutdown(wait=False)
+            if not self._is_shared_pool:
+                self._executor.shutdown(wait=False)
 
-    async def rows(self, work: Callable[[], Generator[Row]]) -> AsyncGenerator[Row, None]:
-        """Yield the rows of the generator that `work` returns."""
+    async def stream_rows(self, execute: Callable[[], Generator[Row]]) -> AsyncGenerator[Row, None]:
+        """Yield the rows of the generator that `execute` returns."""
         try:
-            rows = await self._step(work)
+            rows = await self._run_in_thread(execute)
             try:
-                while found := await self._step(lambda: _next_rows(rows)):
-                    for row in found:
+                while batch := await self._run_in_thread(lambda: _fetch_row_batch(rows)):
+                    for row in batch:
                         yield row
             finally:
                 # If a step was cancelled, the thread ends it first.
-                await asyncio.shield(self._loop.run_in_executor(self._thread, rows.close))
+                await asyncio.shield(self._loop.run_in_executor(self._executor, rows.close))
         finally:
-            self._thread.shutdown(wait=False)
+            self._executor.shutdown(wait=False)
 
-    async def _step(self, work: Callable[[], Result]) -> Result:
+    async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
-            return await self._loop.run_in_executor(self._thread, work)
+            return await self._loop.run_in_executor(self._executor, function)
         except asyncio.CancelledError:
             with self._lock:
                 self._cancelled = True
@@ -137,58 +140,58 @@ class StatementThread:
 
     # --- called by the thread
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop of the client, and wait for its result."""
         with self._lock:
             if self._cancelled:
-                work.close()
+                coroutine.close()
                 raise CancelledError
-            running = asyncio.run_coroutine_threadsafe(work, self._loop)
-            self._running = running
-        return running.result()
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            self._running = future
+        return future.result()
 
-    def start(self, work: Coroutine[Any, Any, object]) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine in the loop of the client, also after the statement was cancelled."""
         if self._loop.is_closed():
-            work.close()
+            coroutine.close()
         else:
-            asyncio.run_coroutine_threadsafe(work, self._loop)
+            asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
 
-def _next_rows(rows: Iterator[Row]) -> list[Row]:
-    found = []
-    ends = time.monotonic() + _STEP_S
+def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
+    batch = []
+    deadline_s = time.monotonic() + _STEP_S
     for row in rows:
-        found.append(row)
-        if len(found) == _STEP_ROWS or time.monotonic() > ends:
+        batch.append(row)
+        if len(batch) == _STEP_ROWS or time.monotonic() > deadline_s:
             break
-    return found
+    return batch
 
 
 class ClientDatabase:
     """The database of one statement, as `quiesce.sql` uses it (`DatabaseAccess`)."""
 
-    def __init__(self, client: AsyncClient, loop: Loop, name: str) -> None:
+    def __init__(self, client: AsyncClient, loop: CoroutineRunner, name: str) -> None:
         self._client = client
         self._loop = loop
-        self._name = arguments.database(name)
-        self._lost: QuiesceError | None = None
+        self._name = arguments.check_database_name(name)
+        self._view_error: QuiesceError | None = None
 
     @contextmanager
-    def view(self) -> Iterator[ClientView]:
+    def open_view(self) -> Iterator[ClientView]:
         """Open the current state for reading."""
         view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
         try:
             yield ClientView(view, self._loop)
         finally:
-            self._lost = view.lost or self._lost
+            self._view_error = view.end_error or self._view_error
             self._loop.start(view.close())
 
-    def lost_view(self, error: QuiesceError) -> bool:
+    def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""
-        return error is self._lost
+        return error is self._view_error
 
-    def write(self, operations: Sequence[Operation]) -> Written:
+    def write(self, operations: Sequence[Operation]) -> WriteResult:
         """Apply one transaction exactly once."""
         return self._loop.run(self._client.write(self._name, operations))
 
@@ -200,7 +203,7 @@ class ClientDatabase:
 class ClientView:
     """One state of a database, as `quiesce.sql` reads it (`DatabaseView`)."""
 
-    def __init__(self, view: NodeView, loop: Loop) -> None:
+    def __init__(self, view: NodeView, loop: CoroutineRunner) -> None:
         self.catalog = Catalog(view.database)
         self._view = view
         self._loop = loop
@@ -214,135 +217,139 @@ class ClientView:
             request.class_name = class_name
         if cluster is not None:
             request.cluster = cluster
-        for answer in self._stream(lambda node: node.records.Scan, request):
-            yield list(map(Record.of, answer.records))
+        for response in self._iterate_responses(lambda node: node.records.Scan, request):
+            yield list(map(Record.from_proto, response.records))
 
     def get(self, rids: Sequence[RID]) -> list[Record]:
         """Return records as described in DatabaseView.get."""
         # OrientDB uses `#-1:-1` for a link without a target.
-        ids = [rid.message() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
+        ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
         if not ids:
             return []
         request = record_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
-        answer = self._loop.run(self._view.call(lambda node: node.records.Get, request))
-        return list(map(Record.of, answer.records))
+        response = self._loop.run(self._view.call_unary(lambda node: node.records.Get, request))
+        return list(map(Record.from_proto, response.records))
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
         """Return records as described in DatabaseView.look_up."""
         request = record_pb2.LookupRequest(
             index_name=index,
             keys=map(encode_key, keys),
-            limit=LOOKUP_RECORDS,
+            limit=MAX_LOOKUP_RECORDS,
             max_response_bytes=MESSAGE_BYTES,
         )
-        answer = self._loop.run(self._view.call(lambda node: node.records.Lookup, request))
-        if any(match.truncated for match in answer.matches):
+        response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
+        if any(match.truncated for match in response.matches):
             return None
-        found = (Record.of(record) for match in answer.matches for record in match.records)
-        return list({record.rid: record for record in found}.values())
+        records = (Record.from_proto(record) for match in response.matches for record in match.records)
+        return list({record.rid: record for record in records}.values())
 
-    def entries(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
+    def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield entries as described in DatabaseView.entries."""
-        for answer in self._stream(lambda node: node.records.ScanIndex, record_pb2.ScanIndexRequest(index_name=index)):
-            yield [(entry.key, RID.of(entry.id)) for entry in answer.entries]
+        for response in self._iterate_responses(
+            lambda node: node.records.ScanIndex, record_pb2.ScanIndexRequest(index_name=index)
+        ):
+            yield [(entry.key, RID.from_proto(entry.id)) for entry in response.entries]
 
-    def _stream(
-        self, select: Callable[[Connection], UnaryStreamMultiCallable[Request, Answer]], request: Request
-    ) -> Iterator[Answer]:
-        answers = self._view.stream(select, request)
+    def _iterate_responses(
+        self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
+    ) -> Iterator[Response]:
+        responses = self._view.call_stream(select_method, request)
 
-        async def following() -> Answer | None:
-            return await anext(answers, None)
+        async def read_next_response() -> Response | None:
+            return await anext(responses, None)
 
         try:
-            while (answer := self._loop.run(following())) is not None:
-                yield answer
+            while (response := self._loop.run(read_next_response())) is not None:
+                yield response
         finally:
-            self._loop.start(answers.aclose())
+            self._loop.start(responses.aclose())
 
 
 class NodeView:
     """One state of a database, which a node keeps open for this client. All reads see this state.
 
     It ends if the node fails, stops, is drained by an operator, or gets no read for a minute. Then reads raise the
-    reason, and `lost` has it. A backup does not end it.
+    reason, and `end_error` has it. A backup does not end it.
     """
 
     @classmethod
-    async def open(cls, calls: Calls, database: str) -> NodeView:
+    async def open(cls, calls: CallDispatcher, database: str) -> NodeView:
         """Open the current state on any node that serves."""
-        attempts = calls.attempts(_OPERATION, Repetition.NONE)
+        attempts = calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY)
         request = record_pb2.OpenViewRequest(database=database, max_response_bytes=MESSAGE_BYTES)
-        answers = calls.stream(lambda node: node.records.OpenView, request, attempts)
-        opened = await anext(answers)
-        return cls(calls, attempts.address, answers, opened)
+        open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
+        response = await anext(open_stream)
+        return cls(calls, attempts.address, open_stream, response)
 
     def __init__(
         self,
-        calls: Calls,
+        calls: CallDispatcher,
         address: str,
-        answers: AsyncGenerator[record_pb2.OpenViewResponse, None],
-        opened: record_pb2.OpenViewResponse,
+        open_stream: AsyncGenerator[record_pb2.OpenViewResponse, None],
+        response: record_pb2.OpenViewResponse,
     ) -> None:
-        self.database = opened.database
-        self.lost: QuiesceError | None = None
+        self.database = response.database
+        self.end_error: QuiesceError | None = None
         self._calls = calls
         self._address = address
-        self._answers = answers
-        self._id = opened.view
+        self._open_stream = open_stream
+        self._id = response.view
 
     async def close(self) -> None:
         """End the view."""
-        await self._answers.aclose()
+        await self._open_stream.aclose()
 
-    async def call(
-        self, select: Callable[[Connection], UnaryUnaryMultiCallable[Request, Answer]], request: Request
-    ) -> Answer:
+    async def call_unary(
+        self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
+    ) -> Response:
         """Send a request that reads this view."""
-        attempts = self._begin(request)
+        attempts = self._prepare_read(request)
         while True:
-            limit_s = attempts.remaining_s(time.monotonic())
+            timeout_s = attempts.check_remaining_s(time.monotonic())
             try:
-                return await self._calls.connections.call(self._address, select, request, _OPERATION, limit_s)
+                return await self._calls.connections.call_unary(
+                    self._address, select_method, request, _OPERATION, timeout_s
+                )
             except Overloaded as error:
-                attempts.last = error
-                await attempts.pause()
+                attempts.last_error = error
+                await attempts.back_off()
             except QuiesceError as error:
-                raise await self._failed(attempts, error) from None
+                raise await self._handle_read_error(attempts, error) from None
 
-    async def stream(
-        self, select: Callable[[Connection], UnaryStreamMultiCallable[Request, Answer]], request: Request
-    ) -> AsyncGenerator[Answer, None]:
+    async def call_stream(
+        self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
+    ) -> AsyncGenerator[Response, None]:
         """Yield the answers to a request that reads this view."""
-        attempts = self._begin(request)
-        limit_s = attempts.timeout_s
-        answers = self._calls.connections.read(
-            self._address, select, request, _OPERATION, first_s=limit_s, idle_s=limit_s
+        attempts = self._prepare_read(request)
+        timeout_s = attempts.timeout_s
+        responses = self._calls.connections.read_stream(
+            self._address, select_method, request, _OPERATION, first_timeout_s=timeout_s, idle_timeout_s=timeout_s
         )
         try:
-            async for answer in answers:
-                yield answer
+            async for response in responses:
+                yield response
                 attempts.started_s = time.monotonic()
         except QuiesceError as error:
-            raise await self._failed(attempts, error) from None
+            raise await self._handle_read_error(attempts, error) from None
         finally:
-            await answers.aclose()
+            await responses.aclose()
 
-    def _begin(self, request: Any) -> Attempts:
+    def _prepare_read(self, request: Any) -> RetryState:
         request.database = self.database.name
         request.view = self._id
-        return self._calls.attempts(_OPERATION, Repetition.NONE)
+        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY)
 
-    async def _failed(self, attempts: Attempts, error: QuiesceError) -> QuiesceError:
+    async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
         """Return the error for the caller of a read. If the view has ended, it is the reason."""
-        ended = isinstance(error, ViewClosed) or error.retryable or ambiguous(error)
+        view_ended = isinstance(error, ViewClosed) or error.retryable or is_outcome_ambiguous(error)
         try:
             if isinstance(error, ViewClosed):
                 # The call that keeps the view open has ended too, and has the reason.
-                await anext(self._answers, None)
-            self._calls.react(attempts, self._address, error, final=True)
+                await anext(self._open_stream, None)
+            self._calls.handle_failed_attempt(attempts, self._address, error, final=True)
         except QuiesceError as reason:
             error = reason
-        if ended:
-            self.lost = error
+        if view_ended:
+            self.end_error = error
         return error

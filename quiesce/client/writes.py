@@ -14,8 +14,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from quiesce.client.calls import LOST_ATTEMPT, Attempts, Calls, Repetition, ambiguous, why
-from quiesce.client.routing import To
+from quiesce.client.calls import (
+    LOST_ATTEMPT,
+    CallDispatcher,
+    Idempotency,
+    RetryState,
+    describe_failure,
+    is_outcome_ambiguous,
+)
+from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     BatchTooLarge,
     ConstraintViolated,
@@ -48,53 +55,53 @@ from quiesce.errors import (
     WrongCluster,
     denies_change,
 )
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, counted_operations
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
 from quiesce.v1.record_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
 
 # The number of outcomes that the cluster keeps for each session.
-WINDOW = 1024
+SESSION_WINDOW = 1024
 
 
-class Session:
+class ClientSession:
     """Assigns the sequence numbers of a session's writes, and tracks which writes are open."""
 
-    def __init__(self, session_id: int, window: int = WINDOW) -> None:
+    def __init__(self, session_id: int, window: int = SESSION_WINDOW) -> None:
         self.session_id = session_id
         self._window = window
-        self._next = 1
-        self._open: OrderedDict[int, None] = OrderedDict()
+        self._next_sequence = 1
+        self._open_sequences: OrderedDict[int, None] = OrderedDict()
 
     @property
     def acknowledged_through(self) -> int:
         """The greatest number up to which no write is open."""
-        return next(iter(self._open), self._next) - 1
+        return next(iter(self._open_sequences), self._next_sequence) - 1
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """How many more writes may begin.
 
         This depends on the distance from the oldest open write, not on the number of open writes. The cluster keeps all
         outcomes after the oldest open write, also those of settled writes.
         """
-        return self._window - (self._next - 1 - self.acknowledged_through)
+        return self._window - (self._next_sequence - 1 - self.acknowledged_through)
 
-    def begin(self) -> int:
-        """Return the number of a new write. Call this only if `room` is above 0."""
-        if self.room <= 0:
+    def allocate_sequence(self) -> int:
+        """Return the number of a new write. Call this only if `free_slots` is above 0."""
+        if self.free_slots <= 0:
             raise AssertionError
-        number = self._next
-        self._next += 1
-        self._open[number] = None
-        return number
+        sequence = self._next_sequence
+        self._next_sequence += 1
+        self._open_sequences[sequence] = None
+        return sequence
 
-    def settle(self, number: int) -> None:
+    def settle_sequence(self, sequence: int) -> None:
         """Close a write: the client has its answer, or will not send it again."""
-        del self._open[number]
+        del self._open_sequences[sequence]
 
 
 # The part of a write's time that is reserved for settling the write if its answer is lost.
-SETTLING = 0.2
+SETTLE_TIME_FRACTION = 0.2
 
 
 # The errors with which the log can refuse a write. Any other answer to a settling request is about that request itself.
@@ -111,10 +118,10 @@ def _is_stored_outcome(error: QuiesceError) -> bool:
 
 
 @dataclass(eq=False, slots=True)
-class _Number:
+class _PendingWrite:
     """The sequence number of one write. While it is open, a delayed copy of the request may still take effect."""
 
-    session: Session
+    session: ClientSession
     sequence: int
     database: str
     open: bool = True
@@ -123,10 +130,10 @@ class _Number:
         """Record that the cluster applies nothing more under this number."""
         if self.open:
             self.open = False
-            self.session.settle(self.sequence)
+            self.session.settle_sequence(self.sequence)
 
 
-class Writes:
+class SessionWriter:
     """The writes of one client, in one session at a time.
 
     If its answer is lost, a write may still be in a socket, in the queue of a node, or in the log of a former leader.
@@ -135,80 +142,84 @@ class Writes:
     consistent read of this client begins before that.
     """
 
-    def __init__(self, calls: Calls, name: str) -> None:
+    def __init__(self, calls: CallDispatcher, name: str) -> None:
         self._calls = calls
-        self._name = name
-        self._session: Session | None = None
-        self._opening: asyncio.Task[QuiesceError | None] | None = None
+        self._client_name = name
+        self._session: ClientSession | None = None
+        self._open_task: asyncio.Task[QuiesceError | None] | None = None
         # Writes that wait for a free number, in the order of their arrival.
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiters: deque[asyncio.Future[None]] = deque()
         # How many of them were resumed, but have not run yet.
-        self._resumed = 0
+        self._woken_waiters = 0
         # Numbers that are still open although the call of `write` has ended.
-        self._left: set[_Number] = set()
-        self._settling: asyncio.Task[None] | None = None
+        self._abandoned_writes: set[_PendingWrite] = set()
+        self._settle_task: asyncio.Task[None] | None = None
         # Why the last attempt to settle them failed.
-        self._unsettled: QuiesceError | None = None
+        self._settle_error: QuiesceError | None = None
         self._closed = False
 
     async def write(self, database: str, operations: Iterable[Operation], timeout_s: float | None) -> WriteResponse:
         """Apply a transaction. AsyncClient.write describes arguments and errors."""
-        whole = self._calls.attempts("the write", Repetition.SAME, timeout_s)
-        await self.settled(whole)
+        call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
+        await self.wait_until_settled(call_attempts)
         request = WriteRequest(database=database, operations=operations)
         while True:
-            session = await self._room(whole)
+            session = await self._wait_for_session_slot(call_attempts)
             try:
-                attempts = whole.part(whole.remaining_s(time.monotonic()) * (1 - SETTLING))
+                attempts = call_attempts.derive_with_timeout(
+                    call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
+                )
             except QuiesceError:
                 # Another write can have its number.
-                self._wake()
+                self._wake_waiting_writes()
                 raise
-            number = _Number(session, session.begin(), database)
+            pending = _PendingWrite(session, session.allocate_sequence(), database)
             request.session_id = session.session_id
-            request.sequence = number.sequence
+            request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through
             try:
-                answer = await self._calls.unary(lambda node: node.write, request, attempts, to=To.LEADER)
-                number.close()
-                return answer
+                response = await self._calls.call_with_retries(
+                    lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
+                )
+                pending.close()
+                return response
             except SessionExpired as error:
-                number.close()
+                pending.close()
                 if self._session is session:
                     self._session = None
-                if attempts.unsure:
+                if attempts.maybe_applied:
                     # The first attempt may have been applied before the cluster deleted the session.
                     raise OutcomeUnknown(detail=error.message()) from None
             except QuiesceError as error:
-                if not attempts.unsure and denies_change(error):
-                    number.close()
+                if not attempts.maybe_applied and denies_change(error):
+                    pending.close()
                     raise
-                whole.last = attempts.last
-                return await self._outcome(number, whole)
+                call_attempts.last_error = attempts.last_error
+                return await self._resolve_write_outcome(pending, call_attempts)
             finally:
-                if number.open:
+                if pending.open:
                     # The caller has received OutcomeUnknown, or has cancelled the call.
-                    self._left.add(number)
+                    self._abandoned_writes.add(pending)
                     if not self._closed:
-                        self._settle_left()
-                self._wake()
+                        self._start_settle_task()
+                self._wake_waiting_writes()
 
-    async def settled(self, attempts: Attempts) -> None:
+    async def wait_until_settled(self, attempts: RetryState) -> None:
         """Wait until every earlier write of this client is settled, so that none can take effect later.
 
         Raises:
             EarlierWriteOpen: a write could not be settled within the time of the call.
             NotAuthenticated, WrongCluster: the cluster refuses all calls of this client.
         """
-        while self._left:
+        while self._abandoned_writes:
             remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
             if remaining_s <= 0:
-                raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=why(self._unsettled))
-            settling = self._settle_left()
-            await asyncio.wait({settling}, timeout=remaining_s)
-            if settling.done():
-                settling.result()
-                refusal = self._unsettled.__cause__ if isinstance(self._unsettled, FailedAfterChange) else None
+                raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error))
+            settle_task = self._start_settle_task()
+            await asyncio.wait({settle_task}, timeout=remaining_s)
+            if settle_task.done():
+                settle_task.result()
+                refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
                 if isinstance(refusal, QuiesceError):
                     # Further attempts would be refused too.
                     if isinstance(refusal, NotAuthenticated | WrongCluster):
@@ -219,137 +230,150 @@ class Writes:
     async def close(self) -> None:
         """Cancel the tasks that open a session or settle writes."""
         self._closed = True
-        tasks = [task for task in (self._opening, self._settling) if task is not None]
+        tasks = [task for task in (self._open_task, self._settle_task) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _outcome(self, number: _Number, whole: Attempts) -> WriteResponse:
+    async def _resolve_write_outcome(self, pending: _PendingWrite, call_attempts: RetryState) -> WriteResponse:
         """Settle a write in the rest of its time, and return its answer.
 
         Raises:
             OutcomeUnknown: the write may have been applied. If its number is still open, it may also be applied later.
             QuiesceError: the write was refused, or was not applied and never will be.
         """
-        answer = await self._settle(number, whole.part(whole.started_s + whole.timeout_s - time.monotonic()))
-        if answer.written:
-            return answer
-        raise whole.given_up()
+        response = await self._settle_write(
+            pending,
+            call_attempts.derive_with_timeout(call_attempts.started_s + call_attempts.timeout_s - time.monotonic()),
+        )
+        if response.written:
+            return response
+        raise call_attempts.build_timeout_error()
 
-    async def _settle(self, number: _Number, attempts: Attempts) -> WriteResponse:
+    async def _settle_write(self, pending: _PendingWrite, attempts: RetryState) -> WriteResponse:
         """Close a number, and return the answer to its write. The answer has no records if nothing was applied.
 
         Raises:
             OutcomeUnknown: the cluster did not answer, refused to answer, or has deleted the outcome.
             QuiesceError: the error with which the write was refused.
         """
-        session = number.session
+        session = pending.session
         request = WriteRequest(
-            database=number.database,
+            database=pending.database,
             session_id=session.session_id,
-            sequence=number.sequence,
+            sequence=pending.sequence,
             acknowledged_through=session.acknowledged_through,
         )
         try:
-            answer = await self._calls.unary(lambda node: node.write, request, attempts, to=To.LEADER)
-        except (SessionExpired, OutcomeForgotten) as forgotten:
-            number.close()
-            raise OutcomeUnknown(detail=forgotten.message()) from None
-        except QuiesceError as raised:
-            error = cast("QuiesceError", raised.__cause__) if isinstance(raised, FailedAfterChange) else raised
+            response = await self._calls.call_with_retries(
+                lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
+            )
+        except (SessionExpired, OutcomeForgotten) as expiry_error:
+            pending.close()
+            raise OutcomeUnknown(detail=expiry_error.message()) from None
+        except QuiesceError as call_error:
+            error = (
+                cast("QuiesceError", call_error.__cause__) if isinstance(call_error, FailedAfterChange) else call_error
+            )
             if _is_stored_outcome(error):
-                number.close()
+                pending.close()
                 raise error from None
-            if error.retryable or ambiguous(error):
-                attempts.unsure = True
-                raise attempts.given_up() from None
+            if error.retryable or is_outcome_ambiguous(error):
+                attempts.maybe_applied = True
+                raise attempts.build_timeout_error() from None
             # This request did not reach the log, so the number stays open.
             raise FailedAfterChange(change=LOST_ATTEMPT, cause=error.message()) from error
-        number.close()
-        return answer
+        pending.close()
+        return response
 
-    def _settle_left(self) -> asyncio.Task[None]:
+    def _start_settle_task(self) -> asyncio.Task[None]:
         """Return the task that settles the open numbers. Concurrent callers share one task."""
         if self._closed:
             raise RuntimeError("the client is closed")
-        if self._settling is None or self._settling.done():
-            self._settling = asyncio.create_task(self._settle_all())
-        return self._settling
+        if self._settle_task is None or self._settle_task.done():
+            self._settle_task = asyncio.create_task(self._settle_abandoned_writes())
+        return self._settle_task
 
-    async def _settle_all(self) -> None:
-        async def settle(number: _Number) -> None:
+    async def _settle_abandoned_writes(self) -> None:
+        async def try_settle_write(pending: _PendingWrite) -> None:
             try:
-                await self._settle(number, self._calls.attempts("settling a write", Repetition.SAME))
+                await self._settle_write(
+                    pending, self._calls.new_retry_state("settling a write", Idempotency.IDEMPOTENT)
+                )
             except QuiesceError as error:
-                self._unsettled = error
-            if not number.open:
-                self._left.discard(number)
+                self._settle_error = error
+            if not pending.open:
+                self._abandoned_writes.discard(pending)
 
-        tried: set[_Number] = set()
-        while new := self._left - tried:
-            tried |= new
-            await asyncio.gather(*map(settle, new))
-            self._wake()
-        if not self._left:
-            self._unsettled = None
+        tried: set[_PendingWrite] = set()
+        while untried := self._abandoned_writes - tried:
+            tried |= untried
+            await asyncio.gather(*map(try_settle_write, untried))
+            self._wake_waiting_writes()
+        if not self._abandoned_writes:
+            self._settle_error = None
 
-    async def _room(self, attempts: Attempts) -> Session:
+    async def _wait_for_session_slot(self, attempts: RetryState) -> ClientSession:
         """Return the session as soon as it accepts another write."""
-        while (session := self._session) is None or session.room <= self._resumed:
+        while (session := self._session) is None or session.free_slots <= self._woken_waiters:
             if session is None:
-                await self._opened(attempts)
+                await self._wait_for_session(attempts)
                 continue
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(turn)
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
             try:
-                async with asyncio.timeout(attempts.remaining_s(time.monotonic())):
-                    await turn
+                async with asyncio.timeout(attempts.check_remaining_s(time.monotonic())):
+                    await waiter
             except BaseException as error:
-                if turn in self._waiting:
-                    self._waiting.remove(turn)
-                elif not turn.cancelled():
+                if waiter in self._waiters:
+                    self._waiters.remove(waiter)
+                elif not waiter.cancelled():
                     # It was resumed at the same moment. So another write can have its number.
-                    self._resumed -= 1
-                    self._wake()
+                    self._woken_waiters -= 1
+                    self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
-                    raise Overloaded(node_id="(this client)", waiting=WINDOW, retry_ms=100) from None
+                    raise Overloaded(node_id="(this client)", waiting=SESSION_WINDOW, retry_ms=100) from None
                 raise
-            self._resumed -= 1
+            self._woken_waiters -= 1
         return session
 
-    def _wake(self) -> None:
+    def _wake_waiting_writes(self) -> None:
         """Resume as many waiting writes as the session accepts."""
-        room = (WINDOW if self._session is None else self._session.room) - self._resumed
-        while self._waiting and room > 0:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
-                self._resumed += 1
-                room -= 1
+        free_slots = (SESSION_WINDOW if self._session is None else self._session.free_slots) - self._woken_waiters
+        while self._waiters and free_slots > 0:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                self._woken_waiters += 1
+                free_slots -= 1
 
-    async def _opened(self, attempts: Attempts) -> None:
+    async def _wait_for_session(self, attempts: RetryState) -> None:
         """Wait until there is a session. Writes that begin together share one."""
-        if self._opening is None or self._opening.done():
-            self._opening = asyncio.create_task(self._open())
-        opening = self._opening
-        await asyncio.wait({opening}, timeout=attempts.remaining_s(time.monotonic()))
-        if opening.done() and (error := opening.result()) is not None:
+        if self._open_task is None or self._open_task.done():
+            self._open_task = asyncio.create_task(self._open_session())
+        open_task = self._open_task
+        await asyncio.wait({open_task}, timeout=attempts.check_remaining_s(time.monotonic()))
+        if open_task.done() and (error := open_task.result()) is not None:
             if not isinstance(error, NoAnswer):
                 raise error
-            attempts.asked.update(dict.fromkeys(error.fields["addresses"].split(", ")))
-            attempts.last = error
-            raise attempts.given_up(time.monotonic() - attempts.started_s)
+            attempts.contacted.update(dict.fromkeys(error.fields["addresses"].split(", ")))
+            attempts.last_error = error
+            raise attempts.build_timeout_error(time.monotonic() - attempts.started_s)
 
-    async def _open(self) -> QuiesceError | None:
+    async def _open_session(self) -> QuiesceError | None:
         # A repeated request may open a second session. It is never used, and it expires. These attempts get less time
         # than a write, so that a write that waits for them can report why there is no session.
-        attempts = self._calls.attempts("opening a session", Repetition.NONE, self._calls.timeout_s * (1 - SETTLING))
-        request = OpenSessionRequest(client=self._name)
+        attempts = self._calls.new_retry_state(
+            "opening a session", Idempotency.READ_ONLY, self._calls.timeout_s * (1 - SETTLE_TIME_FRACTION)
+        )
+        request = OpenSessionRequest(client=self._client_name)
         try:
-            opened = await self._calls.unary(lambda node: node.records.OpenSession, request, attempts, to=To.LEADER)
+            response = await self._calls.call_with_retries(
+                lambda node: node.records.OpenSession, request, attempts, target=RoutingTarget.LEADER
+            )
         except QuiesceError as error:
             return error
-        self._session = Session(opened.session_id)
+        self._session = ClientSession(response.session_id)
         return None
 
 
@@ -360,26 +384,29 @@ def check_batch(operations: Sequence[Operation]) -> None:
         InvalidRequest: the batch is empty, or has an item that is no operation.
         RecordTooLarge, BatchTooLarge: a limit is exceeded.
     """
-    given: Sequence[object] = operations
-    for place, operation in enumerate(given):
+    unchecked: Sequence[object] = operations
+    for index, operation in enumerate(unchecked):
         if not isinstance(operation, Operation):
-            needed = "an operation, which `create`, `update` or `delete` returns"
-            raise arguments.wrong(f"operations[{place}]", needed, operation)
+            expected = "an operation, which `create`, `update` or `delete` returns"
+            raise arguments.build_argument_error(f"operations[{index}]", expected, operation)
     if not operations:
         raise InvalidRequest(detail="the write has no operations")
-    if (count := counted_operations(operations)) > BATCH_OPERATIONS:
+    if (count := count_operations(operations)) > BATCH_OPERATIONS:
         raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="operations")
-    total = 0
+    total_bytes = 0
     for operation in operations:
         # The size of the whole message is fast to compute. The bodies are measured only if it is above the limit.
-        total += (size := operation.ByteSize())
-        if size > RECORD_BYTES and (size := max(_body_sizes(operation), default=0)) > RECORD_BYTES:
-            raise RecordTooLarge(size=size, limit=RECORD_BYTES)
-    if total > BATCH_BYTES and (total := sum(sum(_body_sizes(one)) for one in operations)) > BATCH_BYTES:
-        raise BatchTooLarge(size=total, limit=BATCH_BYTES, unit="bytes")
+        total_bytes += (size_bytes := operation.ByteSize())
+        if size_bytes > RECORD_BYTES and (size_bytes := max(_measure_body_sizes(operation), default=0)) > RECORD_BYTES:
+            raise RecordTooLarge(size=size_bytes, limit=RECORD_BYTES)
+    if (
+        total_bytes > BATCH_BYTES
+        and (total_bytes := sum(sum(_measure_body_sizes(operation)) for operation in operations)) > BATCH_BYTES
+    ):
+        raise BatchTooLarge(size=total_bytes, limit=BATCH_BYTES, unit="bytes")
 
 
-def _body_sizes(operation: Operation) -> Sequence[int]:
+def _measure_body_sizes(operation: Operation) -> Sequence[int]:
     match operation.WhichOneof("operation"):
         case "create":
             return (len(operation.create.body),)

@@ -19,10 +19,10 @@ from quiesce.v1.record_pb2 import Operation
 
 Item = TypeVar("Item")
 Fields = ParamSpec("Fields")
-Built = TypeVar("Built", bound=Message)
-_SHOWN = 60
+MessageT = TypeVar("MessageT", bound=Message)
+_MAX_VALUE_CHARACTERS = 60
 # What the fields of protocol messages accept.
-_NEEDED = {
+_EXPECTED_BY_TYPE = {
     FieldDescriptor.CPPTYPE_BOOL: "True or False",
     FieldDescriptor.CPPTYPE_STRING: "a text",
     FieldDescriptor.CPPTYPE_INT32: "a whole number of 32 bits",
@@ -32,101 +32,103 @@ _NEEDED = {
 }
 
 
-def wrong(name: str, needed: str, value: object) -> InvalidRequest:
-    """Return the error for an argument that is not what is `needed`."""
-    return InvalidRequest(detail=f"`{name}` must be {needed}, not {shown(value)}")
+def build_argument_error(name: str, expected: str, value: object) -> InvalidRequest:
+    """Return the error for an argument that is not what is `expected`."""
+    return InvalidRequest(detail=f"`{name}` must be {expected}, not {describe_value(value)}")
 
 
-def shown(value: object) -> str:
+def describe_value(value: object) -> str:
     """Return a wrong value for a message, with its type, such as `the str 'Ada'`."""
     text = str(value) if isinstance(value, RID) else " ".join(repr(value).split())
-    text = text if len(text) <= _SHOWN else text[:_SHOWN] + "…"
+    text = text if len(text) <= _MAX_VALUE_CHARACTERS else text[:_MAX_VALUE_CHARACTERS] + "…"
     return text if value is None else f"the {type(value).__name__} {text}"
 
 
-def text(name: str, value: str, what: str) -> str:
-    """Check a name, such as the name of a class. `what` describes it."""
+def check_text(name: str, value: str, description: str) -> str:
+    """Check a name, such as the name of a class. `description` describes it."""
     if not isinstance(value, str) or not value:
-        raise wrong(name, what, value)
+        raise build_argument_error(name, description, value)
     if len(value) > REQUEST_TEXT:
-        raise wrong(name, f"{what}, of at most {REQUEST_TEXT} characters", value)
+        raise build_argument_error(name, f"{description}, of at most {REQUEST_TEXT} characters", value)
     return value
 
 
-def message(kind: Callable[Fields, Built], /, *args: Fields.args, **fields: Fields.kwargs) -> Built:
+def build_message(
+    message_class: Callable[Fields, MessageT], /, *args: Fields.args, **fields: Fields.kwargs
+) -> MessageT:
     """Return a protocol message whose fields are named like the arguments of the caller.
 
     Raises:
         InvalidRequest: a value has the wrong type, or is out of range. The error names the argument.
     """
     try:
-        return kind(*args, **fields)
+        return message_class(*args, **fields)
     except (TypeError, ValueError):
         for name, value in fields.items():
-            _check_field(kind, name, value)
+            _check_field(message_class, name, value)
         raise
 
 
-def operation(name: str, /, **fields: Any) -> Operation:
-    """Return an operation of a write, such as "create". Its fields and errors are those of `message`."""
-    made: Any = Operation
+def build_operation(name: str, /, **fields: Any) -> Operation:
+    """Return an operation of a write, such as "create". Its fields and errors are those of `build_message`."""
+    operation_class: Any = Operation
     try:
         # A message for the fields would be copied, which costs more than everything else here.
-        return cast("Operation", made(**{name: fields}))
+        return cast("Operation", operation_class(**{name: fields}))
     except (TypeError, ValueError):
-        message(type(getattr(Operation(), name)), **fields)
+        build_message(type(getattr(Operation(), name)), **fields)
         raise
 
 
-def _check_field(kind: Callable[..., Message], name: str, value: object) -> None:
+def _check_field(message_class: Callable[..., Message], name: str, value: object) -> None:
     try:
-        kind(**{name: value})
+        message_class(**{name: value})
     except (TypeError, ValueError):
-        field = kind().DESCRIPTOR.fields_by_name[name]
+        field = message_class().DESCRIPTOR.fields_by_name[name]
         message_type = field.message_type
-        needed = f"of the type {message_type.name}" if message_type else _NEEDED[field.cpp_type]
-        raise wrong(name, needed, value) from None
+        expected = f"of the type {message_type.name}" if message_type else _EXPECTED_BY_TYPE[field.cpp_type]
+        raise build_argument_error(name, expected, value) from None
 
 
-def seconds(name: str, value: float) -> float:
+def check_seconds(name: str, value: float) -> float:
     """Check a time limit."""
     if not isinstance(value, int | float) or not value > 0:
-        raise wrong(name, "a number of seconds above 0", value)
+        raise build_argument_error(name, "a number of seconds above 0", value)
     return value
 
 
-def record_id(name: str, value: RID) -> RID:
+def check_record_id(name: str, value: RID) -> RID:
     """Check the id of a record."""
     if not isinstance(value, RID):
-        raise wrong(name, 'a RID, such as `record.rid` or `RID.parse("#12:3")`', value)
+        raise build_argument_error(name, 'a RID, such as `record.rid` or `RID.parse("#12:3")`', value)
     cluster, position = value
     # True and False are integers in Python, but not in the protocol.
     if not (type(cluster) is int and 0 <= cluster <= MAX_CLUSTER_ID):
-        raise wrong(name, f"a RID with a record cluster between 0 and {MAX_CLUSTER_ID}", value)
+        raise build_argument_error(name, f"a RID with a record cluster between 0 and {MAX_CLUSTER_ID}", value)
     if not (type(position) is int and 0 <= position <= MAX_POSITION):
-        raise wrong(name, f"a RID with a position between 0 and {MAX_POSITION}", value)
+        raise build_argument_error(name, f"a RID with a position between 0 and {MAX_POSITION}", value)
     return value
 
 
-def items(name: str, value: Iterable[Item], what: str) -> Sequence[Item]:
+def check_list(name: str, value: Iterable[Item], description: str) -> Sequence[Item]:
     """Check a list or another collection. A single text, dict or RID is not one, although Python can iterate it."""
     if isinstance(value, str | bytes | Mapping | RID) or not isinstance(value, Iterable):
-        raise wrong(name, f"a list of {what}", value)
+        raise build_argument_error(name, f"a list of {description}", value)
     return value if isinstance(value, Sequence) else list(value)
 
 
-def fields(name: str, value: Mapping[str, Any] | bytes) -> Mapping[str, Any] | bytes:
+def check_record_content(name: str, value: Mapping[str, Any] | bytes) -> Mapping[str, Any] | bytes:
     """Check the content of a record."""
     if not isinstance(value, bytes | Mapping):
-        raise wrong(name, 'a dict with the fields of the record, such as {"name": "Ada"}', value)
+        raise build_argument_error(name, 'a dict with the fields of the record, such as {"name": "Ada"}', value)
     return value
 
 
-def key(name: str, value: Sequence[Any]) -> Sequence[Any]:
+def check_index_key(name: str, value: Sequence[Any]) -> Sequence[Any]:
     """Check the key of an index."""
-    return items(name, value, 'values, one for each field of the index, such as ["Ada"]')
+    return check_list(name, value, 'values, one for each field of the index, such as ["Ada"]')
 
 
-def database(value: str) -> str:
+def check_database_name(value: str) -> str:
     """Check the name of a database."""
-    return text("database", value, "the name of a database")
+    return check_text("database", value, "the name of a database")

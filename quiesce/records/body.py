@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from quiesce._native import excessive_number, reserved_key_error
 from quiesce.errors import InvalidDocument
 from quiesce.unicode import split_at_spaces
+from quiesce_core._native import excessive_number, reserved_key_error
 
 # Far below the interpreter's recursion limit. Otherwise a replica with a deeper call stack could refuse a body that the
 # other replicas accept.
@@ -24,18 +24,18 @@ _STRINGS = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
 
 
-class _Header(msgspec.Struct):
+class _ClassHeader(msgspec.Struct):
     class_name: str | None = msgspec.field(name="@class", default=None)
 
 
-_header = msgspec.json.Decoder(_Header).decode
-_document = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
+_decode_header = msgspec.json.Decoder(_ClassHeader).decode
+_decode_document = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
 
 # Takes a body. Returns its class (None if it has none) and the values of the wanted fields (UNSET if absent).
-Reader = Callable[[bytes], tuple[str | None, tuple[Any, ...]]]
+FieldReader = Callable[[bytes], tuple[str | None, tuple[Any, ...]]]
 
 
-def class_of(body: bytes, where: str) -> str | None:
+def validate_and_read_class(body: bytes, where: str) -> str | None:
     """Check that a body is a JSON object in UTF-8 whose numbers are within bounds, and return its `@class`.
 
     Raises:
@@ -45,73 +45,77 @@ def class_of(body: bytes, where: str) -> str | None:
         if not body.isascii():
             # The decoder does not check the encoding of strings that it skips.
             str(body, "utf-8")
-        name = _header(body).class_name
+        class_name = _decode_header(body).class_name
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
-        raise InvalidDocument(where=where, detail=_detail(error)) from None
-    if body.count(b"{") + body.count(b"[") > MAX_NESTING and _nesting(body) > MAX_NESTING:
+        raise InvalidDocument(where=where, detail=_describe_decode_error(error)) from None
+    if body.count(b"{") + body.count(b"[") > MAX_NESTING and _measure_nesting_depth(body) > MAX_NESTING:
         raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels")
     if (number := excessive_number(body)) is not None:
         raise InvalidDocument(
             where=where, detail=f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
         )
-    return name
+    return class_name
 
 
-def strict_class_of(body: bytes, where: str) -> str | None:
-    """Do the same as `class_of`, and also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
+def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
+    """Do the same as `validate_and_read_class`, and also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
 
     Only new bodies are checked in this way. Older versions stored bodies that fail this check.
 
     Raises:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
-    name = class_of(body, where)
+    class_name = validate_and_read_class(body, where)
     if (reason := reserved_key_error(body)) is not None:
         raise InvalidDocument(where=where, detail=reason)
-    return name
+    return class_name
 
 
-def reader(fields: Sequence[str]) -> Reader:
-    """Return a function that reads the given top-level fields of a body. `class_of` must have accepted the body.
+def make_field_reader(fields: Sequence[str]) -> FieldReader:
+    """Return a function that reads the given top-level fields of a body. `validate_and_read_class` must have accepted the body.
 
     Numbers with a fraction or an exponent are returned as Decimal, with all their digits. The function raises
     InvalidDocument.
     """
-    values = _any_fields(fields) if any(map(_is_odd, fields)) else _plain_fields(fields)
+    decode_values = (
+        _make_generic_decoder(fields) if any(map(_needs_generic_decoder, fields)) else _make_struct_decoder(fields)
+    )
 
-    def read(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
+    def read_fields(body: bytes) -> tuple[str | None, tuple[Any, ...]]:
         try:
-            found = values(body)
+            values = decode_values(body)
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
-            raise InvalidDocument(where="an index or a constraint", detail=_detail(error)) from None
-        return found[0], found[1:]
+            raise InvalidDocument(where="an index or a constraint", detail=_describe_decode_error(error)) from None
+        return values[0], values[1:]
 
-    return read
+    return read_fields
 
 
-def _is_odd(field: str) -> bool:
+def _needs_generic_decoder(field: str) -> bool:
     return field == "@class" or _NEEDS_ESCAPE.search(field) is not None
 
 
-def _plain_fields(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+def _make_struct_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
     names = [f"f{i}" for i in range(len(fields))]
-    wanted = [(name, Any, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)]
-    struct = msgspec.defstruct("Fields", [("c", Any, msgspec.field(name="@class", default=None)), *wanted])
+    struct_fields = [
+        (name, Any, msgspec.field(name=field, default=UNSET)) for name, field in zip(names, fields, strict=True)
+    ]
+    struct = msgspec.defstruct("Fields", [("c", Any, msgspec.field(name="@class", default=None)), *struct_fields])
     decode = msgspec.json.Decoder(struct, float_hook=Decimal).decode
     return lambda body: msgspec.structs.astuple(decode(body))
 
 
-def _any_fields(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
-    """Do the same as `_plain_fields` for names that a struct cannot have. Slower: it decodes the whole body."""
+def _make_generic_decoder(fields: Sequence[str]) -> Callable[[bytes], tuple[Any, ...]]:
+    """Do the same as `_make_struct_decoder` for names that a struct cannot have. Slower: it decodes the whole body."""
 
-    def values(body: bytes) -> tuple[Any, ...]:
-        found = _document(body)
-        return (found.get("@class"), *(found.get(field, UNSET) for field in fields))
+    def decode_values(body: bytes) -> tuple[Any, ...]:
+        document = _decode_document(body)
+        return (document.get("@class"), *(document.get(field, UNSET) for field in fields))
 
-    return values
+    return decode_values
 
 
-def _detail(error: Exception) -> str:
+def _describe_decode_error(error: Exception) -> str:
     if isinstance(error, InvalidOperation):
         return "a number has too large an exponent"
     if isinstance(error, RecursionError):
@@ -119,12 +123,12 @@ def _detail(error: Exception) -> str:
     return " ".join(split_at_spaces(str(error))) or type(error).__name__
 
 
-def _nesting(body: bytes) -> int:
-    deepest = depth = 0
+def _measure_nesting_depth(body: bytes) -> int:
+    max_depth = depth = 0
     for byte in _STRINGS.sub(b"", body):
         if byte in b"{[":
             depth += 1
-            deepest = max(deepest, depth)
+            max_depth = max(max_depth, depth)
         elif byte in b"}]":
             depth -= 1
-    return deepest
+    return max_depth

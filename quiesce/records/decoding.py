@@ -16,10 +16,9 @@ from typing import Any
 
 import msgspec
 
-from quiesce._native import excessive_number
 from quiesce.errors import InvalidDocument, QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
-from quiesce.records.shapes import Shape, field_shape, types_of
+from quiesce.records.shapes import Shape, parse_field_shape, parse_field_types
 from quiesce.records.types import (
     RID,
     Byte,
@@ -35,16 +34,17 @@ from quiesce.records.types import (
     Long,
     Short,
 )
+from quiesce_core._native import excessive_number
 
 # Keep the text of each field: a decimal that becomes a float in between loses digits.
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_values = msgspec.json.Decoder(dict[str, Any]).decode
-_elements = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_value = msgspec.json.Decoder().decode
-_string = msgspec.json.Decoder(str).decode
-_nothing = b"null"
-_SPELT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
-_own = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
+_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_json_object = msgspec.json.Decoder(dict[str, Any]).decode
+_decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_decode_json = msgspec.json.Decoder().decode
+_decode_string = msgspec.json.Decoder(str).decode
+_NULL = b"null"
+_DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
+_RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
 
 
 def decode_document(body: bytes, *, where: str = "the record") -> Document:
@@ -58,124 +58,133 @@ def decode_document(body: bytes, *, where: str = "the record") -> Document:
         InvalidDocument: the body is not a JSON object.
     """
     try:
-        return _untyped(body) or _document(_fields(body))
+        return _try_decode_untyped(body) or _decode_typed_document(_decode_raw_fields(body))
     except (msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError) as error:
         raise InvalidDocument(where=where, detail=str(error)) from None
     except RecursionError:
         raise InvalidDocument(where=where, detail="it is nested too deeply") from None
 
 
-def _untyped(body: bytes) -> Document | None:
+def _try_decode_untyped(body: bytes) -> Document | None:
     """Return the fields if all values have JSON's own types, otherwise None. This takes a quarter of the time."""
     if b"@fieldTypes" in body or b'"@type"' in body:
         return None
     try:
-        document = Document(_values(body))
+        document = Document(_decode_json_object(body))
     except msgspec.ValidationError:
         return None
-    return document if _own.isdisjoint(document) else None
+    return document if _RESERVED_KEYS.isdisjoint(document) else None
 
 
-def _document(fields: dict[str, msgspec.Raw]) -> Document:
+def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
     document = Document()
-    codes, shapes = _types(fields)
+    codes, shapes = _read_field_types(fields)
     for name, raw in fields.items():
-        if name in _own:
+        if name in _RESERVED_KEYS:
             continue
         text, code = bytes(raw), codes.get(name, "")
         if name == "@class":
             # Older versions stored embedded documents whose class is not a string. No type code applies to it.
             if text[0] in b'"n':
-                document[name] = _value(text)
+                document[name] = _decode_json(text)
             continue
-        document[name] = _shaped(text, field_shape(shapes[name], code)) if name in shapes else _coded(text, code)
+        document[name] = (
+            _decode_by_shape(text, parse_field_shape(shapes[name], code))
+            if name in shapes
+            else _decode_by_type_code(text, code)
+        )
     return document
 
 
-def _types(fields: dict[str, msgspec.Raw]) -> tuple[dict[str, str], dict[str, str]]:
+def _read_field_types(fields: dict[str, msgspec.Raw]) -> tuple[dict[str, str], dict[str, str]]:
     if "@fieldTypes" not in fields:
         return {}, {}
     try:
-        return types_of(_string(fields["@fieldTypes"]), fields)
+        return parse_field_types(_decode_string(fields["@fieldTypes"]), fields)
     except msgspec.ValidationError:
         return {}, {}
 
 
-def _coded(text: bytes, code: str) -> Any:
+def _decode_by_type_code(text: bytes, code: str) -> Any:
     """Return a value of the type with the given code, or the plain JSON value if it does not fit the type."""
-    read = _READERS.get(code)
-    if read is None or text == _nothing:
-        return _inferred(text)
+    decode = _DECODERS.get(code)
+    if decode is None or text == _NULL:
+        return _decode_inferring_type(text)
     try:
-        return read(text)
+        return decode(text)
     except (msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError):
-        value = _inferred(text)
+        value = _decode_inferring_type(text)
         # A larger integer can only be written back as a DECIMAL.
         return Decimal(value) if type(value) is int and not -(1 << 63) <= value < 1 << 63 else value
 
 
-def _shaped(text: bytes, shape: Shape) -> Any:
+def _decode_by_shape(text: bytes, shape: Shape) -> Any:
     """Return a value of the given shape. Shapes use the type codes of @fieldTypes."""
     if shape.plain or text[0] not in b"{[":
-        return _coded(text, shape.code)
+        return _decode_by_type_code(text, shape.code)
     if text[0] == ord("["):
-        items = [_shaped(bytes(item), shape.item(place)) for place, item in enumerate(_elements(text))]
-        return _set_of(items) if shape.code == "e" else items
-    return {key: _shaped(bytes(item), shape.value(key)) for key, item in _fields(text).items()}
+        items = [
+            _decode_by_shape(bytes(item), shape.get_item_shape(index))
+            for index, item in enumerate(_decode_raw_items(text))
+        ]
+        return _build_set(items) if shape.code == "e" else items
+    return {
+        key: _decode_by_shape(bytes(item), shape.get_value_shape(key)) for key, item in _decode_raw_fields(text).items()
+    }
 
 
-def _inferred(text: bytes) -> Any:
+def _decode_inferring_type(text: bytes) -> Any:
     # Plain JSON decoding is enough unless the value contains an embedded document.
     if text[0] not in b"{[" or b'"@type"' not in text:
-        return _plain(text)
+        return _decode_plain_json(text)
     if text[0] == ord("["):
-        return [_inferred(bytes(item)) for item in _elements(text)]
-    fields = _fields(text)
+        return [_decode_inferring_type(bytes(item)) for item in _decode_raw_items(text)]
+    fields = _decode_raw_fields(text)
     if "@type" in fields:
-        return _document(fields)
-    return {key: _inferred(bytes(item)) for key, item in fields.items()}
+        return _decode_typed_document(fields)
+    return {key: _decode_inferring_type(bytes(item)) for key, item in fields.items()}
 
 
-def _plain(text: bytes) -> Any:
+def _decode_plain_json(text: bytes) -> Any:
     try:
-        return _value(text)
+        return _decode_json(text)
     except msgspec.ValidationError:
-        return _exact_value(text)
+        return _decode_json_with_big_numbers(text)
 
 
-def _exact(text: str) -> float | Decimal:
+def _parse_float_or_decimal(text: str) -> float | Decimal:
     """Return a number as a float, or as a Decimal if it is too large for a DOUBLE."""
     value = float(text)
     return value if math.isfinite(value) else Decimal(text)
 
 
-def _number(text: bytes) -> str:
+def _unquote_number(text: bytes) -> str:
     """Return the digits of a number. Exports of 1.7 and earlier quote numbers that JSON lacks, such as "NaNd"."""
-    return _string(text).rstrip("df") if text[0] == ord('"') else text.decode()
+    return _decode_string(text).rstrip("df") if text[0] == ord('"') else text.decode()
 
 
-def _sized(kind: type[int], bits: int) -> Callable[[bytes], int]:
+def _make_integer_decoder(integer_type: type[int], bits: int) -> Callable[[bytes], int]:
     limit = 1 << bits - 1
 
-    def read(text: bytes) -> int:
-        value = kind(_number(text))
+    def decode_integer(text: bytes) -> int:
+        value = integer_type(_unquote_number(text))
         if not -limit <= value < limit:
             raise ValueError(f"{value} does not fit into {bits} bits")
         return value
 
-    return read
+    return decode_integer
 
 
-def _decimal(text: bytes) -> Decimal:
-    value = Decimal(_number(text))
+def _decode_decimal(text: bytes) -> Decimal:
+    value = Decimal(_unquote_number(text))
     # The nodes check the bounds of numbers, but not of numbers in quotes.
     if text[0] == ord('"') and (not value.is_finite() or excessive_number(str(value).encode()) is not None):
         raise ValueError("the number is out of bounds")
     return value
 
 
-def _float(text: bytes) -> Float:
-    number = float(_number(text))
+def _decode_float(text: bytes) -> Float:
+    number = float(_unquote_number(text))
     try:
         return Float(number)
     except OverflowError:
@@ -183,19 +192,19 @@ def _float(text: bytes) -> Float:
         return Float(math.copysign(math.inf, number))
 
 
-def _moment(text: bytes) -> datetime | Instant:
-    if text[:1] == b'"' and (found := _SPELT.fullmatch(_string(text))):
+def _decode_datetime(text: bytes) -> datetime | Instant:
+    if text[:1] == b'"' and (match := _DATETIME_TEXT.fullmatch(_decode_string(text))):
         # Engines write a DATETIME in an embedded document as text without a time zone. The default is UTC.
-        return datetime.fromisoformat(f"{found[1]}T{found[2]}.{found[3] or '000'}+00:00")
-    millis = _millis(text)
+        return datetime.fromisoformat(f"{match[1]}T{match[2]}.{match[3] or '000'}+00:00")
+    millis = _decode_millis(text)
     try:
         return EPOCH + millis * MILLISECOND
     except OverflowError:
         return Instant(millis)
 
 
-def _day(text: bytes) -> date | Instant:
-    millis = _millis(text)
+def _decode_date(text: bytes) -> date | Instant:
+    millis = _decode_millis(text)
     try:
         # Round down: -1 ms is the day before.
         return EPOCH.date() + timedelta(days=millis // 86_400_000)
@@ -203,39 +212,39 @@ def _day(text: bytes) -> date | Instant:
         return Instant(millis)
 
 
-def _byte_or_binary(text: bytes) -> int | bytes:
+def _decode_byte_or_binary(text: bytes) -> int | bytes:
     """Read code `b`, which stands for two types: a number or a string too short for base64 is a BYTE, others BINARY."""
     if text[0] != ord('"'):
-        return _byte(text)
-    content = _string(text)
-    return _byte(content.encode()) if 1 <= len(content) <= 3 else base64.b64decode(content, validate=True)
+        return _decode_byte(text)
+    content = _decode_string(text)
+    return _decode_byte(content.encode()) if 1 <= len(content) <= 3 else base64.b64decode(content, validate=True)
 
 
-def _custom(text: bytes) -> Custom:
-    return Custom(base64.b64decode(_string(text), validate=True))
+def _decode_custom(text: bytes) -> Custom:
+    return Custom(base64.b64decode(_decode_string(text), validate=True))
 
 
-def _link(text: bytes) -> RID:
-    return RID.parse(_string(text))
+def _decode_link(text: bytes) -> RID:
+    return RID.parse(_decode_string(text))
 
 
-def _links(text: bytes) -> list[RID | None]:
-    return [None if item is None else RID.parse(item) for item in _link_texts(text)]
+def _decode_links(text: bytes) -> list[RID | None]:
+    return [None if item is None else RID.parse(item) for item in _decode_string_list(text)]
 
 
-def _link_set(text: bytes) -> LinkSet:
-    return LinkSet(rid for rid in _links(text) if rid is not None)
+def _decode_link_set(text: bytes) -> LinkSet:
+    return LinkSet(rid for rid in _decode_links(text) if rid is not None)
 
 
-def _link_map(text: bytes) -> LinkMap:
-    return LinkMap((key, None if item is None else RID.parse(item)) for key, item in _link_texts_by_key(text).items())
+def _decode_link_map(text: bytes) -> LinkMap:
+    return LinkMap((key, None if item is None else RID.parse(item)) for key, item in _decode_string_map(text).items())
 
 
-def _embedded_set(text: bytes) -> set[Any] | EmbeddedSet:
-    return _set_of([_inferred(bytes(item)) for item in _elements(text)])
+def _decode_embedded_set(text: bytes) -> set[Any] | EmbeddedSet:
+    return _build_set([_decode_inferring_type(bytes(item)) for item in _decode_raw_items(text)])
 
 
-def _set_of(items: list[Any]) -> set[Any] | EmbeddedSet:
+def _build_set(items: list[Any]) -> set[Any] | EmbeddedSet:
     try:
         unique = set(items)
     except TypeError:
@@ -243,26 +252,26 @@ def _set_of(items: list[Any]) -> set[Any] | EmbeddedSet:
     return unique if len(unique) == len(items) else EmbeddedSet(items)
 
 
-_exact_value = msgspec.json.Decoder(float_hook=_exact).decode
-_byte = _sized(Byte, 8)
-_millis = _sized(int, 64)
-_link_texts = msgspec.json.Decoder(list[str | None]).decode
-_link_texts_by_key = msgspec.json.Decoder(dict[str, str | None]).decode
+_decode_json_with_big_numbers = msgspec.json.Decoder(float_hook=_parse_float_or_decimal).decode
+_decode_byte = _make_integer_decoder(Byte, 8)
+_decode_millis = _make_integer_decoder(int, 64)
+_decode_string_list = msgspec.json.Decoder(list[str | None]).decode
+_decode_string_map = msgspec.json.Decoder(dict[str, str | None]).decode
 
-_READERS: dict[str, Callable[[bytes], Any]] = {
-    "l": _sized(Long, 64),
-    "f": _float,
-    "d": lambda text: float(_number(text)),
-    "s": _sized(Short, 16),
-    "b": _byte_or_binary,
-    "c": _decimal,
-    "t": _moment,
-    "a": _day,
-    "x": _link,
-    "n": _link_set,
-    "z": lambda text: LinkList(_links(text)),
-    "m": _link_map,
-    "g": lambda text: LinkBag(_links(text)),
-    "e": _embedded_set,
-    "u": _custom,
+_DECODERS: dict[str, Callable[[bytes], Any]] = {
+    "l": _make_integer_decoder(Long, 64),
+    "f": _decode_float,
+    "d": lambda text: float(_unquote_number(text)),
+    "s": _make_integer_decoder(Short, 16),
+    "b": _decode_byte_or_binary,
+    "c": _decode_decimal,
+    "t": _decode_datetime,
+    "a": _decode_date,
+    "x": _decode_link,
+    "n": _decode_link_set,
+    "z": lambda text: LinkList(_decode_links(text)),
+    "m": _decode_link_map,
+    "g": lambda text: LinkBag(_decode_links(text)),
+    "e": _decode_embedded_set,
+    "u": _decode_custom,
 }

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from quiesce.errors import InvalidDocument
-from quiesce.records.shapes import MARK, list_shape, map_shape
+from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape
 from quiesce.records.types import (
     RID,
     Byte,
@@ -33,16 +33,16 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
 # OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
-_FORBIDDEN = frozenset(" ,=:")
+_FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
 
-_text = msgspec.json.Encoder().encode
+_encode_json = msgspec.json.Encoder().encode
 
 # A written value: its JSON, its code in @fieldTypes ("" if OrientDB infers the type), and its shape inside a
 # collection. OrientDB keeps no types inside collections; see quiesce.records.shapes.
-_Written = tuple[bytes, str, str]
+_EncodedValue = tuple[bytes, str, str]
 
 
-class _Unwritable(Exception):
+class _UnencodableValue(Exception):
     """A value cannot be written. `path` leads to the value, innermost name first."""
 
     def __init__(self, detail: str) -> None:
@@ -63,10 +63,10 @@ def encode_document(document: Mapping[str, Any], *, where: str = "the write") ->
         InvalidDocument: OrientDB's format cannot hold a name or value. The error names its path.
     """
     try:
-        return b"{" + b",".join(_members(document)) + b"}"
-    except _Unwritable as error:
-        at = "".join(reversed(error.path)).lstrip(".")
-        raise InvalidDocument(where=where, detail=f"{at}: {error}" if at else str(error)) from None
+        return b"{" + b",".join(_encode_fields(document)) + b"}"
+    except _UnencodableValue as error:
+        field_path = "".join(reversed(error.path)).lstrip(".")
+        raise InvalidDocument(where=where, detail=f"{field_path}: {error}" if field_path else str(error)) from None
     except RecursionError:
         raise InvalidDocument(where=where, detail="it is nested too deeply") from None
 
@@ -74,8 +74,8 @@ def encode_document(document: Mapping[str, Any], *, where: str = "the write") ->
 def encode_columns(columns: Mapping[str, Any], *, where: str) -> bytes:
     """Return computed values as `encode_document` writes fields, but with any names. Raises InvalidDocument."""
     try:
-        return b"{" + b",".join(_members(columns, _string)) + b"}"
-    except _Unwritable as error:
+        return b"{" + b",".join(_encode_fields(columns, _encode_string)) + b"}"
+    except _UnencodableValue as error:
         raise InvalidDocument(where=where, detail=f"{''.join(reversed(error.path)).lstrip('.')}: {error}") from None
 
 
@@ -86,197 +86,203 @@ def encode_key(values: Sequence[Any]) -> bytes:
         InvalidDocument: a value cannot be part of a key.
     """
     try:
-        return b"[" + b",".join(_typed(value)[0] for value in values) + b"]"
-    except _Unwritable as error:
+        return b"[" + b",".join(_encode_value(value)[0] for value in values) + b"]"
+    except _UnencodableValue as error:
         raise InvalidDocument(where="an index key", detail=str(error)) from None
 
 
-def _members(document: Mapping[str, Any], key_of: Callable[[str], bytes] | None = None) -> Iterable[bytes]:
+def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], bytes] | None = None) -> Iterable[bytes]:
     if (class_name := document.get("@class")) is not None:
         if not isinstance(class_name, str):
-            raise _Unwritable("@class is not text")
-        yield b'"@class":' + _string(class_name)
+            raise _UnencodableValue("@class is not text")
+        yield b'"@class":' + _encode_string(class_name)
     types: list[str] = []
     for name, value in document.items():
         if name == "@class":
             continue
         try:
-            key = (key_of or _name)(name)
-            text, code, shape = _typed(value)
-        except _Unwritable as error:
+            key = (encode_name or _encode_field_name)(name)
+            text, code, shape = _encode_value(value)
+        except _UnencodableValue as error:
             error.path.append(f".{name}")
             raise
-        if key_of is not None and not _FORBIDDEN.isdisjoint(name):
+        if encode_name is not None and not _FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
             # It cannot stand in the list of types.
             code = shape = ""
         if code:
             types.append(f"{name}={code}")
         if len(shape) > 1:
-            types.append(f"{name}{MARK}{shape}")
+            types.append(f"{name}{SHAPE_SEPARATOR}{shape}")
         yield key + b":" + text
     if types:
-        yield b'"@fieldTypes":' + _string(",".join(types))
+        yield b'"@fieldTypes":' + _encode_string(",".join(types))
 
 
-def _name(name: object) -> bytes:
+def _encode_field_name(name: object) -> bytes:
     if not isinstance(name, str) or not name:
-        raise _Unwritable("the name of a field must be a text that is not empty")
+        raise _UnencodableValue("the name of a field must be a text that is not empty")
     if name[0] == "@":
-        raise _Unwritable("a name with @ in front is OrientDB's own")
-    if not _FORBIDDEN.isdisjoint(name):
-        raise _Unwritable("OrientDB allows no blank, comma, colon or = in the name of a field")
-    return _string(name)
+        raise _UnencodableValue("a name with @ in front is OrientDB's own")
+    if not _FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
+        raise _UnencodableValue("OrientDB allows no blank, comma, colon or = in the name of a field")
+    return _encode_string(name)
 
 
-def _string(value: str) -> bytes:
+def _encode_string(value: str) -> bytes:
     try:
-        return _text(value)
+        return _encode_json(value)
     except UnicodeEncodeError:
-        raise _Unwritable("it holds half of a surrogate pair, which is no character") from None
+        raise _UnencodableValue("it holds half of a surrogate pair, which is no character") from None
 
 
-def _typed(value: Any) -> _Written:
-    write = _WRITERS.get(type(value))
-    if write is None:
-        write = next((_WRITERS[base] for base in type(value).__mro__[1:] if base in _WRITERS), _refuse)
-    return write(value)
+def _encode_value(value: Any) -> _EncodedValue:
+    encode = _ENCODERS.get(type(value))
+    if encode is None:
+        encode = next(
+            (_ENCODERS[base] for base in type(value).__mro__[1:] if base in _ENCODERS), _reject_unsupported_type
+        )
+    return encode(value)
 
 
-def _refuse(value: Any) -> _Written:
-    raise _Unwritable(f"OrientDB has no type for Python's {type(value).__name__}")
+def _reject_unsupported_type(value: Any) -> _EncodedValue:
+    raise _UnencodableValue(f"OrientDB has no type for Python's {type(value).__name__}")
 
 
-def _plain(write: Callable[[Any], bytes]) -> Callable[[Any], _Written]:
-    return lambda value: (write(value), "", "")
+def _make_untyped_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], _EncodedValue]:
+    return lambda value: (encode(value), "", "")
 
 
-def _coded(code: str, write: Callable[[Any], bytes]) -> Callable[[Any], _Written]:
-    return lambda value: (write(value), code, code)
+def _make_typed_encoder(code: str, encode: Callable[[Any], bytes]) -> Callable[[Any], _EncodedValue]:
+    return lambda value: (encode(value), code, code)
 
 
-def _integer(value: int) -> _Written:
+def _encode_integer(value: int) -> _EncodedValue:
     if -(1 << 31) <= value < 1 << 31:
         return b"%d" % value, "", ""
     # In a collection, the size of the number shows that it is a LONG.
-    return _sized(64)(value), "l", ""
+    return _make_integer_encoder(64)(value), "l", ""
 
 
-def _long(value: int) -> _Written:
-    return _sized(64)(value), "l", "l" if -(1 << 31) <= value < 1 << 31 else ""
+def _encode_long(value: int) -> _EncodedValue:
+    return _make_integer_encoder(64)(value), "l", "l" if -(1 << 31) <= value < 1 << 31 else ""
 
 
-def _sized(bits: int) -> Callable[[int], bytes]:
+def _make_integer_encoder(bits: int) -> Callable[[int], bytes]:
     limit = 1 << bits - 1
 
-    def write(value: int) -> bytes:
+    def encode_bounded_integer(value: int) -> bytes:
         if not -limit <= value < limit:
             # Python refuses to convert an integer of more than 4,300 digits to text.
-            shown = value if value.bit_length() <= 256 else f"an integer of {value.bit_length()} bits"
-            raise _Unwritable(f"{shown} does not fit into {bits} bits")
+            description = value if value.bit_length() <= 256 else f"an integer of {value.bit_length()} bits"
+            raise _UnencodableValue(f"{description} does not fit into {bits} bits")
         return b"%d" % value
 
-    return write
+    return encode_bounded_integer
 
 
-def _double(value: float) -> _Written:
-    return _number(value, repr(float(value))), "d", "" if math.isfinite(value) else "d"
+def _encode_double(value: float) -> _EncodedValue:
+    return _encode_number(value, repr(float(value))), "d", "" if math.isfinite(value) else "d"
 
 
-def _float(value: Float) -> bytes:
-    return _number(value, value.shortest())
+def _encode_float(value: Float) -> bytes:
+    return _encode_number(value, value.format_shortest())
 
 
-def _number(value: float, text: str) -> bytes:
+def _encode_number(value: float, text: str) -> bytes:
     """Return a number as JSON. NaN and infinity become the strings that OrientDB reads in a field with a type."""
     if math.isfinite(value):
         return text.encode()
     return b'"NaN"' if math.isnan(value) else b'"Infinity"' if value > 0 else b'"-Infinity"'
 
 
-def _decimal(value: Decimal) -> bytes:
+def _encode_decimal(value: Decimal) -> bytes:
     if not value.is_finite():
-        raise _Unwritable(f"a DECIMAL is never {value}")
+        raise _UnencodableValue(f"a DECIMAL is never {value}")
     # The same digits as Java's BigDecimal.toString: `1E+30` keeps its scale.
     return str(value).encode()
 
 
-def _datetime(value: datetime) -> bytes:
+def _encode_datetime(value: datetime) -> bytes:
     if value.tzinfo is None:
-        raise _Unwritable("the datetime names no time zone, so it is no point in time")
+        raise _UnencodableValue("the datetime names no time zone, so it is no point in time")
     return b"%d" % ((value - EPOCH) // MILLISECOND)
 
 
-def _date(value: date) -> bytes:
+def _encode_date(value: date) -> bytes:
     return b"%d" % ((value - EPOCH.date()).days * _DAY_MS)
 
 
-def _binary(value: bytes) -> bytes:
+def _encode_binary(value: bytes) -> bytes:
     return b'"' + base64.b64encode(value) + b'"'
 
 
-def _link(value: RID | None) -> bytes:
+def _encode_link(value: RID | None) -> bytes:
     return b"null" if value is None else b'"#%d:%d"' % value
 
 
-def _links(value: Iterable[RID | None]) -> bytes:
-    return b"[" + b",".join(map(_link, value)) + b"]"
+def _encode_links(value: Iterable[RID | None]) -> bytes:
+    return b"[" + b",".join(map(_encode_link, value)) + b"]"
 
 
-def _link_set(value: Iterable[RID]) -> bytes:
-    return _links(sorted(value))
+def _encode_link_set(value: Iterable[RID]) -> bytes:
+    return _encode_links(sorted(value))
 
 
-def _link_map(value: Mapping[str, RID | None]) -> bytes:
-    return b"{" + b",".join(_map_key(key) + b":" + _link(rid) for key, rid in value.items()) + b"}"
+def _encode_link_map(value: Mapping[str, RID | None]) -> bytes:
+    return b"{" + b",".join(_encode_map_key(key) + b":" + _encode_link(rid) for key, rid in value.items()) + b"}"
 
 
-def _list(value: Sequence[Any]) -> _Written:
+def _encode_list(value: Sequence[Any]) -> _EncodedValue:
     if value and all(type(item) is RID for item in value):
-        return _links(value), "z", "z"
-    texts, shapes = _items(value)
-    return b"[" + b",".join(texts) + b"]", "", list_shape("", shapes)
+        return _encode_links(value), "z", "z"
+    texts, shapes = _encode_items(value)
+    return b"[" + b",".join(texts) + b"]", "", format_list_shape("", shapes)
 
 
-def _set(value: Iterable[Any]) -> _Written:
+def _encode_set(value: Iterable[Any]) -> _EncodedValue:
     items = list(value)
     if items and all(type(item) is RID for item in items):
-        return _link_set(items), "n", "n"
+        return _encode_link_set(items), "n", "n"
     # Sorted, so that equal sets have equal bytes.
-    return _embedded_set(sorted(zip(*_items(items), strict=True), key=lambda one: (one[0], one[1] or "")))
+    return _join_set_items(
+        sorted(
+            zip(*_encode_items(items), strict=True), key=lambda encoded_item: (encoded_item[0], encoded_item[1] or "")
+        )
+    )
 
 
-def _kept_set(value: Sequence[Any]) -> _Written:
-    return _embedded_set(list(zip(*_items(value), strict=True)))
+def _encode_set_in_order(value: Sequence[Any]) -> _EncodedValue:
+    return _join_set_items(list(zip(*_encode_items(value), strict=True)))
 
 
-def _embedded_set(written: list[tuple[bytes, str | None]]) -> _Written:
-    text = b"[" + b",".join(one for one, _ in written) + b"]"
-    return text, "e", list_shape("e", [shape for _, shape in written])
+def _join_set_items(encoded_items: list[tuple[bytes, str | None]]) -> _EncodedValue:
+    text = b"[" + b",".join(item_text for item_text, _ in encoded_items) + b"]"
+    return text, "e", format_list_shape("e", [shape for _, shape in encoded_items])
 
 
-def _dict(value: Mapping[str, Any]) -> _Written:
+def _encode_map(value: Mapping[str, Any]) -> _EncodedValue:
     if value and all(type(item) is RID for item in value.values()):
-        return _link_map(value), "m", "m"
-    written: list[bytes] = []
+        return _encode_link_map(value), "m", "m"
+    entries: list[bytes] = []
     shapes: dict[str, str | None] = {}
     for key, item in value.items():
         try:
-            name = _map_key(key)
-            text, shapes[key] = _inside(item)
-        except _Unwritable as error:
+            name = _encode_map_key(key)
+            text, shapes[key] = _encode_collection_item(item)
+        except _UnencodableValue as error:
             error.path.append(f"[{key!r}]")
             raise
-        written.append(name + b":" + text)
-    return b"{" + b",".join(written) + b"}", "", map_shape(shapes)
+        entries.append(name + b":" + text)
+    return b"{" + b",".join(entries) + b"}", "", format_map_shape(shapes)
 
 
-def _items(value: Iterable[Any]) -> tuple[list[bytes], list[str | None]]:
+def _encode_items(value: Iterable[Any]) -> tuple[list[bytes], list[str | None]]:
     texts: list[bytes] = []
     shapes: list[str | None] = []
     for position, item in enumerate(value):
         try:
-            text, shape = _inside(item)
-        except _Unwritable as error:
+            text, shape = _encode_collection_item(item)
+        except _UnencodableValue as error:
             error.path.append(f"[{position}]")
             raise
         texts.append(text)
@@ -284,51 +290,51 @@ def _items(value: Iterable[Any]) -> tuple[list[bytes], list[str | None]]:
     return texts, shapes
 
 
-def _inside(value: Any) -> tuple[bytes, str | None]:
+def _encode_collection_item(value: Any) -> tuple[bytes, str | None]:
     """Return the text and the shape of a value in a collection. The shape of null is None: null fits every shape."""
-    text, _, shape = _typed(value)
+    text, _, shape = _encode_value(value)
     return text, None if value is None else shape
 
 
-def _map_key(key: object) -> bytes:
+def _encode_map_key(key: object) -> bytes:
     if not isinstance(key, str):
-        raise _Unwritable("the keys of a map must be text")
+        raise _UnencodableValue("the keys of a map must be text")
     if key == "@type":
-        raise _Unwritable("a map with the key @type would be read as a document; use records.Document")
-    return _string(key)
+        raise _UnencodableValue("a map with the key @type would be read as a document; use records.Document")
+    return _encode_string(key)
 
 
-def _document(value: Document) -> bytes:
-    return b"{" + b",".join([b'"@type":"d"', b'"@version":0', *_members(value)]) + b"}"
+def _encode_embedded_document(value: Document) -> bytes:
+    return b"{" + b",".join([b'"@type":"d"', b'"@version":0', *_encode_fields(value)]) + b"}"
 
 
-_WRITERS: dict[type, Callable[[Any], _Written]] = {
-    type(None): _plain(lambda _: b"null"),
-    bool: _plain(lambda value: b"true" if value else b"false"),
-    int: _integer,
-    Byte: _coded("b", _sized(8)),
-    Short: _coded("s", _sized(16)),
-    Long: _long,
-    float: _double,
-    Float: _coded("f", _float),
-    Decimal: _coded("c", _decimal),
-    str: _plain(_string),
-    datetime: _coded("t", _datetime),
-    date: _coded("a", _date),
-    Instant: _coded("t", _sized(64)),
-    bytes: _coded("b", _binary),
-    bytearray: _coded("b", _binary),
-    Custom: _coded("u", _binary),
-    RID: _coded("x", _link),
-    LinkList: _coded("z", _links),
-    LinkBag: _coded("g", _links),
-    LinkSet: _coded("n", _link_set),
-    LinkMap: _coded("m", _link_map),
-    list: _list,
-    tuple: _list,
-    set: _set,
-    frozenset: _set,
-    EmbeddedSet: _kept_set,
-    dict: _dict,
-    Document: _plain(_document),
+_ENCODERS: dict[type, Callable[[Any], _EncodedValue]] = {
+    type(None): _make_untyped_encoder(lambda _: b"null"),
+    bool: _make_untyped_encoder(lambda value: b"true" if value else b"false"),
+    int: _encode_integer,
+    Byte: _make_typed_encoder("b", _make_integer_encoder(8)),
+    Short: _make_typed_encoder("s", _make_integer_encoder(16)),
+    Long: _encode_long,
+    float: _encode_double,
+    Float: _make_typed_encoder("f", _encode_float),
+    Decimal: _make_typed_encoder("c", _encode_decimal),
+    str: _make_untyped_encoder(_encode_string),
+    datetime: _make_typed_encoder("t", _encode_datetime),
+    date: _make_typed_encoder("a", _encode_date),
+    Instant: _make_typed_encoder("t", _make_integer_encoder(64)),
+    bytes: _make_typed_encoder("b", _encode_binary),
+    bytearray: _make_typed_encoder("b", _encode_binary),
+    Custom: _make_typed_encoder("u", _encode_binary),
+    RID: _make_typed_encoder("x", _encode_link),
+    LinkList: _make_typed_encoder("z", _encode_links),
+    LinkBag: _make_typed_encoder("g", _encode_links),
+    LinkSet: _make_typed_encoder("n", _encode_link_set),
+    LinkMap: _make_typed_encoder("m", _encode_link_map),
+    list: _encode_list,
+    tuple: _encode_list,
+    set: _encode_set,
+    frozenset: _encode_set,
+    EmbeddedSet: _encode_set_in_order,
+    dict: _encode_map,
+    Document: _make_untyped_encoder(_encode_embedded_document),
 }

@@ -40,7 +40,7 @@ class Record(Mapping[str, Any]):
     _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
-    def of(cls, message: record_pb2.Record) -> Record:
+    def from_proto(cls, message: record_pb2.Record) -> Record:
         """Convert from the protocol message."""
         return cls(RID(message.cluster, message.position), message.version, RecordKind(message.kind), message.body)
 
@@ -56,19 +56,19 @@ class Record(Mapping[str, Any]):
         return decode_document(self.body, where=str(self.rid))
 
     def __getitem__(self, name: str) -> Any:
-        return self._decoded()[name]
+        return self._get_cached_fields()[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._decoded())
+        return iter(self._get_cached_fields())
 
     def __len__(self) -> int:
-        return len(self._decoded())
+        return len(self._get_cached_fields())
 
     def __bool__(self) -> bool:
         # Otherwise a record without fields would count as "no record" in conditions.
         return True
 
-    def _decoded(self) -> Document:
+    def _get_cached_fields(self) -> Document:
         if self._fields is None:
             object.__setattr__(self, "_fields", self.document())
         return cast("Document", self._fields)
@@ -98,26 +98,26 @@ def create(
         InvalidRequest: neither class nor record cluster is given, or the class differs from the document's own.
     """
     if class_name is not None:
-        arguments.text("class_name", class_name, "the name of a class")
-    document = arguments.fields("document", document)
+        arguments.check_text("class_name", class_name, "the name of a class")
+    document = arguments.check_record_content("document", document)
     if isinstance(document, bytes):
         body = document
     else:
-        own = document.get("@class")
-        if class_name is not None and own is not None and own != class_name:
-            raise InvalidRequest(detail=f"a document of class {own} cannot be created in class {class_name}")
-        class_name = class_name or own
+        document_class = document.get("@class")
+        if class_name is not None and document_class is not None and document_class != class_name:
+            raise InvalidRequest(detail=f"a document of class {document_class} cannot be created in class {class_name}")
+        class_name = class_name or document_class
         body = encode_document({"@class": class_name, **document} if class_name is not None else document)
     if cluster is None and class_name is None:
         raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
-    place = {"class_name": class_name} if cluster is None else {"cluster": cluster}
-    return arguments.operation("create", kind=_DOCUMENT, body=body, position=position, **place)
+    destination = {"class_name": class_name} if cluster is None else {"cluster": cluster}
+    return arguments.build_operation("create", kind=_DOCUMENT, body=body, position=position, **destination)
 
 
 def create_blob(content: bytes, *, cluster: int, position: int | None = None) -> Operation:
     """Return an operation that creates a blob in a record cluster; `position` as in `create`."""
     kind = record_pb2.RECORD_KIND_BLOB
-    return arguments.operation("create", cluster=cluster, kind=kind, body=content, position=position)
+    return arguments.build_operation("create", cluster=cluster, kind=kind, body=content, position=position)
 
 
 def update(rid: RID, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None) -> Operation:
@@ -132,17 +132,19 @@ def update(rid: RID, document: Mapping[str, Any] | bytes, *, expected_version: i
     Raises:
         InvalidDocument: a field's name or value cannot be written.
     """
-    rid, document = arguments.record_id("rid", rid), arguments.fields("document", document)
+    rid, document = arguments.check_record_id("rid", rid), arguments.check_record_content("document", document)
     body = document if isinstance(document, bytes) else encode_document(document, where=str(rid))
-    return arguments.operation(
+    return arguments.build_operation(
         "update", cluster=rid.cluster, position=rid.position, body=body, expected_version=expected_version
     )
 
 
 def delete(rid: RID, *, expected_version: int | None = None) -> Operation:
     """Return an operation that deletes a record. Refused with StaleVersion if it is not at `expected_version`."""
-    rid = arguments.record_id("rid", rid)
-    return arguments.operation("delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version)
+    rid = arguments.check_record_id("rid", rid)
+    return arguments.build_operation(
+        "delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version
+    )
 
 
 def expect(rid: RID, *, version: int | None = None) -> Operation:
@@ -151,8 +153,10 @@ def expect(rid: RID, *, version: int | None = None) -> Operation:
     The check sees the records as they were before the batch. If it fails, the batch is refused with UnknownRecord or
     StaleVersion. With it, a batch can depend on records that it only reads.
     """
-    rid = arguments.record_id("rid", rid)
-    record = arguments.message(record_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version)
+    rid = arguments.check_record_id("rid", rid)
+    record = arguments.build_message(
+        record_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version
+    )
     return Operation(expect=record_pb2.Expect(record=record))
 
 
@@ -165,6 +169,6 @@ def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
         index_name: the index.
         key: one value for each field of the index.
     """
-    index_name = arguments.text("index_name", index_name, "the name of an index")
-    free_key = record_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.key("key", key)))
+    index_name = arguments.check_text("index_name", index_name, "the name of an index")
+    free_key = record_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.check_index_key("key", key)))
     return Operation(expect=record_pb2.Expect(free_key=free_key))

@@ -12,12 +12,12 @@ from functools import lru_cache
 from urllib.parse import quote, unquote
 
 # Separates a field's name from its shape.
-MARK = "=="
+SHAPE_SEPARATOR = "=="
 # Characters that are not separators in a shape, in @fieldTypes, or in JSON.
-_KEY_SAFE = "".join(map(chr, range(0x21, 0x7F))).translate({ord(one): None for one in '%,=:;*"\\[]{}<>&#?'})
+_KEY_SAFE = "".join(map(chr, range(0x21, 0x7F))).translate({ord(character): None for character in '%,=:;*"\\[]{}<>&#?'})
 # The same limit as for the nesting of a body.
-DEEPEST = 200
-_REMEMBERED_CHARACTERS = 200
+MAX_SHAPE_DEPTH = 200
+_MAX_CACHED_CHARACTERS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Shape:
     # A type code of @fieldTypes; "" if JSON determines the type.
     code: str = ""
     # The common shape of all items or values that are not null.
-    every: Shape | None = None
+    common: Shape | None = None
     # The shape of each item. Items beyond the end have the type that JSON determines.
     items: tuple[Shape, ...] = ()
     # The shapes of the values of a map, by key.
@@ -36,53 +36,57 @@ class Shape:
     @property
     def plain(self) -> bool:
         """Whether the shape has only a code, and no shapes of items."""
-        return self.every is None and not self.items and not self.keys
+        return self.common is None and not self.items and not self.keys
 
-    def item(self, place: int) -> Shape:
+    def get_item_shape(self, index: int) -> Shape:
         """Return the shape of the item at a place of a list or set."""
-        return self.every or (self.items[place] if place < len(self.items) else PLAIN)
+        return self.common or (self.items[index] if index < len(self.items) else PLAIN)
 
-    def value(self, key: str) -> Shape:
+    def get_value_shape(self, key: str) -> Shape:
         """Return the shape of the value at a key of a map."""
-        return self.every or self.keys.get(key, PLAIN)
+        return self.common or self.keys.get(key, PLAIN)
 
 
 PLAIN = Shape()
 
 
-def types_of(field_types: str, fields: Mapping[str, object]) -> tuple[dict[str, str], dict[str, str]]:
+def parse_field_types(field_types: str, fields: Mapping[str, object]) -> tuple[dict[str, str], dict[str, str]]:
     """Return type codes and shapes by field. In exports up to 1.7, names may contain `=`, so the last `=` separates."""
     codes: dict[str, str] = {}
     shapes: dict[str, str] = {}
     for entry in field_types.split(","):
-        name, mark, shape = entry.partition(MARK)
-        if mark and name in fields:
+        name, separator, shape = entry.partition(SHAPE_SEPARATOR)
+        if separator and name in fields:
             shapes[name] = shape
         elif entry:
             name, _, codes[name] = entry.rpartition("=")
     return codes, shapes
 
 
-def list_shape(code: str, items: Sequence[str | None]) -> str:
+def format_list_shape(code: str, items: Sequence[str | None]) -> str:
     """Return the shape of a list or set from its code and the shapes of its items; None stands for a null."""
-    return code + _inside("[]", items, items)
+    return code + _format_item_shapes("[]", items, items)
 
 
-def map_shape(values: Mapping[str, str | None]) -> str:
+def format_map_shape(values: Mapping[str, str | None]) -> str:
     """Return the shape of a map from the shapes of its values; None stands for a null."""
-    named = [f"{quote(key, safe=_KEY_SAFE)}:{shape}" for key, shape in values.items() if shape]
-    return _inside("{}", list(values.values()), named)
+    entries = [f"{quote(key, safe=_KEY_SAFE)}:{shape}" for key, shape in values.items() if shape]
+    return _format_item_shapes("{}", list(values.values()), entries)
 
 
-def _inside(brackets: str, shapes: Sequence[str | None], written: Sequence[str | None]) -> str:
-    kinds = {shape for shape in shapes if shape is not None}
-    if not kinds or kinds == {""}:
+def _format_item_shapes(brackets: str, shapes: Sequence[str | None], entries: Sequence[str | None]) -> str:
+    distinct_shapes = {shape for shape in shapes if shape is not None}
+    if not distinct_shapes or distinct_shapes == {""}:
         return ""
-    text = "*" + kinds.pop() if len(kinds) == 1 else ";".join(one or "" for one in written).rstrip(";")
+    text = (
+        "*" + distinct_shapes.pop()
+        if len(distinct_shapes) == 1
+        else ";".join(entry or "" for entry in entries).rstrip(";")
+    )
     return brackets[0] + text + brackets[1]
 
 
-def field_shape(text: str, code: str) -> Shape:
+def parse_field_shape(text: str, code: str) -> Shape:
     """Parse the shape of a field. If it is invalid, only `code`, the type code of the field, applies."""
     try:
         return parse_shape(text)
@@ -93,73 +97,73 @@ def field_shape(text: str, code: str) -> Shape:
 def parse_shape(text: str) -> Shape:
     """Parse the text of a shape. Raises ValueError."""
     # Cache short shapes only: a class has few of them, but a long shape lists the items of one particular list.
-    return _remembered(text) if len(text) <= _REMEMBERED_CHARACTERS else _parsed(text)
+    return _parse_shape_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse_shape_uncached(text)
 
 
-def _parsed(text: str) -> Shape:
-    tokens = _Tokens(text)
-    shape = tokens.shape(0)
-    if tokens.next:
+def _parse_shape_uncached(text: str) -> Shape:
+    parser = _ShapeParser(text)
+    shape = parser.parse_shape(0)
+    if parser.lookahead:
         raise ValueError(f"`{text}` is no shape of a value")
     return shape
 
 
-_remembered = lru_cache(4096)(_parsed)
+_parse_shape_cached = lru_cache(4096)(_parse_shape_uncached)
 
 
-class _Tokens:
+class _ShapeParser:
     def __init__(self, text: str) -> None:
         self._text = text
-        self._at = 0
+        self._offset = 0
 
     @property
-    def next(self) -> str:
-        return self._text[self._at : self._at + 1]
+    def lookahead(self) -> str:
+        return self._text[self._offset : self._offset + 1]
 
-    def _take(self, expected: str) -> None:
-        if self.next != expected:
-            raise ValueError(f"`{self._text}` is no shape of a value: `{expected}` expected at {self._at}")
-        self._at += 1
+    def _expect_token(self, expected: str) -> None:
+        if self.lookahead != expected:
+            raise ValueError(f"`{self._text}` is no shape of a value: `{expected}` expected at {self._offset}")
+        self._offset += 1
 
-    def _skip(self, token: str) -> bool:
-        found = self.next == token
-        self._at += found
-        return found
+    def _accept_token(self, token: str) -> bool:
+        matches = self.lookahead == token
+        self._offset += matches
+        return matches
 
-    def shape(self, depth: int) -> Shape:
-        if depth > DEEPEST:
+    def parse_shape(self, depth: int) -> Shape:
+        if depth > MAX_SHAPE_DEPTH:
             raise ValueError("a shape is nested too deeply")
         code = ""
-        if "a" <= self.next <= "z":
-            code = self.next
-            self._at += 1
-        every: Shape | None = None
-        if self._skip("["):
+        if "a" <= self.lookahead <= "z":
+            code = self.lookahead
+            self._offset += 1
+        common: Shape | None = None
+        if self._accept_token("["):
             items: list[Shape] = []
-            if self._skip("*"):
-                every = self.shape(depth + 1)
+            if self._accept_token("*"):
+                common = self.parse_shape(depth + 1)
             else:
-                items.append(self.shape(depth + 1))
-                while self._skip(";"):
-                    items.append(self.shape(depth + 1))
-            self._take("]")
-            return Shape(code, every, tuple(items))
-        if self._skip("{"):
+                items.append(self.parse_shape(depth + 1))
+                while self._accept_token(";"):
+                    items.append(self.parse_shape(depth + 1))
+            self._expect_token("]")
+            return Shape(code, common, tuple(items))
+        if self._accept_token("{"):
             keys: dict[str, Shape] = {}
-            if self._skip("*"):
-                every = self.shape(depth + 1)
+            if self._accept_token("*"):
+                common = self.parse_shape(depth + 1)
             else:
-                self._key(keys, depth)
-                while self._skip(";"):
-                    self._key(keys, depth)
-            self._take("}")
-            return Shape(code, every, (), keys)
+                self._parse_map_entry(keys, depth)
+                while self._accept_token(";"):
+                    self._parse_map_entry(keys, depth)
+            self._expect_token("}")
+            return Shape(code, common, (), keys)
         return Shape(code)
 
-    def _key(self, keys: dict[str, Shape], depth: int) -> None:
-        end = self._text.find(":", self._at)
+    def _parse_map_entry(self, keys: dict[str, Shape], depth: int) -> None:
+        end = self._text.find(":", self._offset)
         if end < 0:
-            raise ValueError(f"`{self._text}` is no shape of a value: a key expected at {self._at}")
-        key = unquote(self._text[self._at : end], errors="strict")
-        self._at = end + 1
-        keys[key] = self.shape(depth + 1)
+            raise ValueError(f"`{self._text}` is no shape of a value: a key expected at {self._offset}")
+        key = unquote(self._text[self._offset : end], errors="strict")
+        self._offset = end + 1
+        keys[key] = self.parse_shape(depth + 1)

@@ -22,7 +22,7 @@ MAX_POSITION = (1 << 63) - 1
 MAX_CHOSEN_POSITION = (1 << 62) - 1
 
 # Negative numbers are allowed: OrientDB writes `#-1:-1` for a link without a target.
-_TEXT = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")
+_RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")
 
 
 class RID(NamedTuple):
@@ -38,19 +38,19 @@ class RID(NamedTuple):
         Raises:
             InvalidRequest: the text is not a record id.
         """
-        found = _TEXT.match(text) if isinstance(text, str) else None
-        if found is None:
-            shown = repr(text)
-            shown = shown if len(shown) <= 60 else shown[:60] + "…"
-            raise InvalidRequest(detail=f"{shown} is not a record id; an example is #12:3")
-        return cls(int(found[1]), int(found[2]))
+        match = _RID_PATTERN.match(text) if isinstance(text, str) else None
+        if match is None:
+            quoted = repr(text)
+            quoted = quoted if len(quoted) <= 60 else quoted[:60] + "…"
+            raise InvalidRequest(detail=f"{quoted} is not a record id; an example is #12:3")
+        return cls(int(match[1]), int(match[2]))
 
     @classmethod
-    def of(cls, message: record_pb2.RecordId | record_pb2.Record) -> RID:
+    def from_proto(cls, message: record_pb2.RecordId | record_pb2.Record) -> RID:
         """Return the id in a protocol message."""
         return cls(message.cluster, message.position)
 
-    def message(self) -> record_pb2.RecordId:
+    def to_proto(self) -> record_pb2.RecordId:
         """Convert to the protocol message."""
         return record_pb2.RecordId(cluster=self.cluster, position=self.position)
 
@@ -94,7 +94,7 @@ class Float(float):
         """Round `value` to 32 bits. Raises OverflowError if it is too large."""
         return super().__new__(cls, _FLOAT.unpack(_FLOAT.pack(float(value)))[0])
 
-    def shortest(self) -> str:
+    def format_shortest(self) -> str:
         """Return the shortest text that reads as the same value in 32 bits."""
         for digits in range(6, 9):
             text = f"{float(self):.{digits}g}"
@@ -102,7 +102,7 @@ class Float(float):
                 break
         else:
             text = f"{float(self):.9g}"
-        return text if any(mark in text for mark in ".en") else text + ".0"
+        return text if any(character in text for character in ".en") else text + ".0"
 
 
 class Custom(bytes):

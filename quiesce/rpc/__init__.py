@@ -1,11 +1,19 @@
 """Creates all gRPC servers and channels, with their limits, keep-alive and typed errors.
 
-Start with `Server` in `server.py`; `Intake` limits the calls of its services. No other package creates servers or
-channels.
+Start with `RpcServer` in `server.py`; `AdmissionControl` limits the calls of its services. No other package creates
+servers or channels.
 """
 
-from quiesce.rpc.intake import Intake, page, response_limit
-from quiesce.rpc.responses import error_of
-from quiesce.rpc.server import Server, open_channel, open_server
+from quiesce.rpc.error_status import from_rpc_error
+from quiesce_core.server.admission import AdmissionControl, get_max_response_bytes, paginate
+from quiesce_core.server.server import RpcServer, open_channel, open_server
 
-__all__ = ["Intake", "Server", "error_of", "open_channel", "open_server", "page", "response_limit"]
+__all__ = [
+    "AdmissionControl",
+    "RpcServer",
+    "from_rpc_error",
+    "get_max_response_bytes",
+    "open_channel",
+    "open_server",
+    "paginate",
+]

@@ -2,5 +2,6 @@
 
 parser.py turns the text of a statement into a syntax tree, and execution.py runs it: a SELECT with planner.py and
 queries.py, other statements with changes.py and schema_statements.py. They reach the database only through
-the protocols in reading.py. The package prints nothing and has no session: that is the task of quiesce.cli.console.
+the protocols in database_access.py. The package prints nothing and has no session: that is the task of
+quiesce_tools.cli.console.
 """

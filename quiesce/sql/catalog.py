@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from quiesce.errors import UnknownClass, UnknownIndex, UnknownRecordCluster
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
 
@@ -17,8 +17,8 @@ class Catalog:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self._families: dict[str, frozenset[str]] = {}
-        self._collates: dict[tuple[str, str], bool] = {}
+        self._subclass_cache: dict[str, frozenset[str]] = {}
+        self._ignores_case_cache: dict[tuple[str, str], bool] = {}
 
     @property
     def name(self) -> str:
@@ -27,78 +27,80 @@ class Catalog:
 
     @cached_property
     def _classes(self) -> dict[str, ClassDefinition]:
-        return {lower_case(definition.name): definition for definition in self.database.classes}
+        return {to_lower_case(definition.name): definition for definition in self.database.classes}
 
     @cached_property
     def _clusters(self) -> dict[str, RecordCluster]:
-        named = {lower_case(cluster.name): cluster for cluster in self.database.clusters}
+        named = {to_lower_case(cluster.name): cluster for cluster in self.database.clusters}
         return {**{str(cluster.id): cluster for cluster in self.database.clusters}, **named}
 
     @cached_property
-    def owners(self) -> dict[int, ClassDefinition]:
+    def cluster_owners(self) -> dict[int, ClassDefinition]:
         """The class that owns each record cluster, by the id of the record cluster."""
-        return {number: definition for definition in self.database.classes for number in definition.cluster_ids}
+        return {cluster_id: definition for definition in self.database.classes for cluster_id in definition.cluster_ids}
 
     def find_class(self, name: str) -> ClassDefinition | None:
         """Return a class, or None."""
-        return self._classes.get(lower_case(name))
+        return self._classes.get(to_lower_case(name))
 
-    def definition(self, name: str) -> ClassDefinition:
+    def get_class(self, name: str) -> ClassDefinition:
         """Return a class.
 
         Raises:
             UnknownClass: the database has no class of this name.
         """
-        found = self.find_class(name)
-        if found is None:
+        definition = self.find_class(name)
+        if definition is None:
             raise UnknownClass(class_name=name, database=self.name)
-        return found
+        return definition
 
-    def lineage(self, name: str) -> list[ClassDefinition]:
+    def list_class_and_superclasses(self, name: str) -> list[ClassDefinition]:
         """Return a class and its super-classes, nearest first. The list is empty if the class does not exist."""
-        found: dict[str, ClassDefinition] = {}
+        definitions: dict[str, ClassDefinition] = {}
         level = [name]
         while level:
-            following: list[str] = []
-            for one in level:
-                definition = self.find_class(one)
-                if definition is not None and definition.name not in found:
-                    found[definition.name] = definition
-                    following.extend(definition.super_classes)
-            level = following
-        return list(found.values())
+            next_level: list[str] = []
+            for class_name in level:
+                definition = self.find_class(class_name)
+                if definition is not None and definition.name not in definitions:
+                    definitions[definition.name] = definition
+                    next_level.extend(definition.super_classes)
+            level = next_level
+        return list(definitions.values())
 
-    def family(self, class_name: str) -> frozenset[str]:
+    def get_subclass_names(self, class_name: str) -> frozenset[str]:
         """Return the names of a class and its sub-classes in lower case.
 
         The set is empty if the class does not exist.
         """
-        known = self._families.get(lower_case(class_name))
-        if known is None:
-            found = {lower_case(class_name)} & self._classes.keys()
+        cached = self._subclass_cache.get(to_lower_case(class_name))
+        if cached is None:
+            names = {to_lower_case(class_name)} & self._classes.keys()
             grown = True
             while grown:
-                below = {
-                    lower_case(definition.name)
+                children = {
+                    to_lower_case(definition.name)
                     for definition in self.database.classes
-                    if any(lower_case(parent) in found for parent in definition.super_classes)
+                    if any(to_lower_case(parent) in names for parent in definition.super_classes)
                 }
-                grown = not below <= found
-                found = found | below
-            known = self._families[lower_case(class_name)] = frozenset(found)
-        return known
+                grown = not children <= names
+                names = names | children
+            cached = self._subclass_cache[to_lower_case(class_name)] = frozenset(names)
+        return cached
 
-    def is_a(self, class_name: str, parent: str) -> bool:
+    def is_subclass(self, class_name: str, parent: str) -> bool:
         """Return whether a class is `parent` or one of its sub-classes."""
-        return lower_case(class_name) in self.family(parent)
+        return to_lower_case(class_name) in self.get_subclass_names(parent)
 
-    def class_clusters(self, class_name: str) -> list[int]:
+    def list_cluster_ids(self, class_name: str) -> list[int]:
         """Return the ids of the record clusters of a class and its sub-classes, in order."""
-        return sorted(number for name in self.family(class_name) for number in self._classes[name].cluster_ids)
+        return sorted(
+            cluster_id for name in self.get_subclass_names(class_name) for cluster_id in self._classes[name].cluster_ids
+        )
 
     def find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
         """Return a property of a class or of the nearest super-class that declares it."""
-        for definition in self.lineage(class_name):
+        for definition in self.list_class_and_superclasses(class_name):
             for declared in definition.properties:
                 if declared.name == name:
                     return declared
@@ -108,43 +110,45 @@ class Catalog:
         """Return whether comparisons of a property ignore case (collate `ci`)."""
         if class_name is None:
             return False
-        known = self._collates.get((class_name, field))
-        if known is None:
+        cached = self._ignores_case_cache.get((class_name, field))
+        if cached is None:
             declared = self.find_property(class_name, field)
-            known = self._collates[class_name, field] = declared is not None and declared.collate == "ci"
-        return known
+            cached = self._ignores_case_cache[class_name, field] = declared is not None and declared.collate == "ci"
+        return cached
 
     def find_cluster(self, name: str) -> RecordCluster | None:
         """Return a record cluster by its name or number, or None."""
-        return self._clusters.get(lower_case(name))
+        return self._clusters.get(to_lower_case(name))
 
-    def cluster(self, name: str) -> RecordCluster:
+    def get_cluster(self, name: str) -> RecordCluster:
         """Return a record cluster by its name or number.
 
         Raises:
             UnknownRecordCluster: the database has no such record cluster.
         """
-        found = self.find_cluster(name)
-        if found is None:
+        cluster = self.find_cluster(name)
+        if cluster is None:
             raise UnknownRecordCluster(cluster=name, database=self.name)
-        return found
+        return cluster
 
     def find_index(self, name: str) -> IndexDefinition | None:
         """Return an index by its name, or None. The name ignores case."""
-        return next((found for found in self.database.indexes if lower_case(found.name) == lower_case(name)), None)
+        return next(
+            (index for index in self.database.indexes if to_lower_case(index.name) == to_lower_case(name)), None
+        )
 
-    def index(self, name: str) -> IndexDefinition:
+    def get_index(self, name: str) -> IndexDefinition:
         """Return an index.
 
         Raises:
             UnknownIndex: the database has no index of this name.
         """
-        found = self.find_index(name)
-        if found is None:
+        index = self.find_index(name)
+        if index is None:
             raise UnknownIndex(index=name, database=self.name)
-        return found
+        return index
 
-    def records(self, clusters: list[int]) -> int:
+    def count_records(self, cluster_ids: list[int]) -> int:
         """Return the total number of records in some record clusters."""
-        wanted = set(clusters)
-        return sum(cluster.records for cluster in self.database.clusters if cluster.id in wanted)
+        id_set = set(cluster_ids)
+        return sum(cluster.records for cluster in self.database.clusters if cluster.id in id_set)

@@ -18,8 +18,8 @@ from quiesce.sql.syntax import ClassTarget, ClusterTarget
 NODE_PORT = 7101
 _WORD = re.compile(r"\"[^\"]*\"|'[^']*'|`[^`]*`|\S+")
 _URL = re.compile(r"([A-Za-z]+):(.*)", re.DOTALL)
-_LOCAL = frozenset(("plocal", "memory", "local", "embedded", "disk"))
-_KINDS = frozenset(("graph", "document", "object"))
+_LOCAL_SCHEMES = frozenset(("plocal", "memory", "local", "embedded", "disk"))
+_DATABASE_TYPES = frozenset(("graph", "document", "object"))
 _CREDENTIALS = "user name and password (the shell's `quiesce login` logs in)"
 
 
@@ -32,21 +32,21 @@ class DatabaseAddress:
 
     name: str
     cluster: str = ""
-    without_effect: tuple[str, ...] = ()
+    ignored_parts: tuple[str, ...] = ()
 
 
-def parse_database(command: str, arguments: str) -> DatabaseAddress:
+def parse_database_address(command: str, arguments: str) -> DatabaseAddress:
     """Parse the arguments of CONNECT, CREATE DATABASE or DROP DATABASE.
 
     Raises:
         InvalidStatement: a word is unexpected.
         StatementNotSupported: an argument is not supported, and the command would do something else without it.
     """
-    words = [_unquoted(word) for word in _WORD.findall(arguments)]
+    words = [_strip_quotes(word) for word in _WORD.findall(arguments)]
     # `CONNECT ENV remote:HOST` connects to a server without opening a database.
     server_only = command == "CONNECT" and len(words) > 1 and words[0].upper() == "ENV"
     url, *rest = words[1:] if server_only else words
-    name, cluster, idle = _place(command, url, server_only=server_only)
+    name, cluster, ignored_parts = _parse_database_url(command, url, server_only=server_only)
     if rest[:1] and rest[0].upper() == "IF":
         raise StatementNotSupported(what=f"{command} … {' '.join(rest).upper()}", instead="")
     for word in rest:
@@ -56,52 +56,52 @@ def parse_database(command: str, arguments: str) -> DatabaseAddress:
             raise StatementNotSupported(
                 what=f"{command} … USERS", instead=": the shell's `quiesce users` creates users"
             )
-    return DatabaseAddress(name, cluster, (*idle, *_rest(command, rest)))
+    return DatabaseAddress(name, cluster, (*ignored_parts, *_describe_ignored_arguments(command, rest)))
 
 
-def _place(command: str, url: str, *, server_only: bool) -> tuple[str, str, list[str]]:
+def _parse_database_url(command: str, url: str, *, server_only: bool) -> tuple[str, str, list[str]]:
     """Return the name of the database, its cluster, and the parts of the URL that have no effect."""
-    found = _URL.fullmatch(url)
-    if found is None and not server_only:
+    match = _URL.fullmatch(url)
+    if match is None and not server_only:
         return url, "", []
-    scheme, place = (found[1].lower(), found[2]) if found else ("", url)
-    if scheme in _LOCAL and not server_only:
+    scheme, location = (match[1].lower(), match[2]) if match else ("", url)
+    if scheme in _LOCAL_SCHEMES and not server_only:
         if command != "CREATE DATABASE":
             # The last part of the path could be the name of another database in the cluster.
             raise StatementNotSupported(
                 what=f"{command} {scheme}:",
                 instead=": databases are in a cluster, not in a local directory. Use a NAME or remote:HOST/NAME",
             )
-        path, _, name = place.rstrip("/").rpartition("/")
-        idle = f"{scheme}:{path}" if path else f"{scheme}:"
-        return name, "", [f"`{idle}` (the cluster stores its databases on the disks of its nodes)"]
-    hosts, _, name = place.removeprefix("//").partition("/")
+        path, _, name = location.rstrip("/").rpartition("/")
+        ignored_part = f"{scheme}:{path}" if path else f"{scheme}:"
+        return name, "", [f"`{ignored_part}` (the cluster stores its databases on the disks of its nodes)"]
+    hosts, _, name = location.removeprefix("//").partition("/")
     name = name.rstrip("/")
     if scheme != "remote" or not hosts or bool(name) is server_only or re.search(r"[/?]", name):
         expected = "remote:HOST" if server_only else "NAME or remote:HOST/NAME"
         raise InvalidStatement(line=1, column=1, found=url, expected=expected)
-    return name, ",".join(map(_with_port, re.split("[;,]", hosts))), []
+    return name, ",".join(map(_add_default_port, re.split("[;,]", hosts))), []
 
 
-def _with_port(host: str) -> str:
+def _add_default_port(host: str) -> str:
     return host if re.search(r"[^:\]]:\d*\Z|\]:\d*\Z", host) else f"{host}:{NODE_PORT}"
 
 
-def _rest(command: str, words: list[str]) -> list[str]:
+def _describe_ignored_arguments(command: str, words: list[str]) -> list[str]:
     """Return the words after the URL without effect: user, password, and the storage and type of a new database."""
-    idle = []
-    if words and not (command == "CREATE DATABASE" and words[0].lower() in _LOCAL):
-        idle, words = [_CREDENTIALS], words[2:]
+    ignored_parts = []
+    if words and not (command == "CREATE DATABASE" and words[0].lower() in _LOCAL_SCHEMES):
+        ignored_parts, words = [_CREDENTIALS], words[2:]
     if command == "CREATE DATABASE":
-        for known, text in ((_LOCAL, "storage type"), (_KINDS, "database type")):
-            if words and words[0].lower() in known:
-                idle.append(f"{text} `{words.pop(0)}`")
+        for allowed_words, text in ((_LOCAL_SCHEMES, "storage type"), (_DATABASE_TYPES, "database type")):
+            if words and words[0].lower() in allowed_words:
+                ignored_parts.append(f"{text} `{words.pop(0)}`")
     if words:
         raise InvalidStatement(line=1, column=1, found=words[0], expected="the end")
-    return idle
+    return ignored_parts
 
 
-def _unquoted(word: str) -> str:
+def _strip_quotes(word: str) -> str:
     return word[1:-1] if len(word) > 1 and word[0] == word[-1] and word[0] in "\"'`" else word
 
 
@@ -132,17 +132,17 @@ class DropDatabase:
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class ListStatement:
     """LIST DATABASES, CLASSES, CLUSTERS, INDEXES or PROPERTIES (the settings of the console)."""
 
-    what: str
+    subject: str
 
 
 @dataclass(frozen=True, slots=True)
 class ShowInfo:
     """INFO about the database, or about one CLASS, PROPERTY (`class.property`), CLUSTER or INDEX."""
 
-    what: str = ""
+    subject: str = ""
     name: str = ""
 
 
@@ -169,19 +169,19 @@ class DisplayRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
+class TransferStatement:
     """EXPORT, IMPORT, BACKUP, RESTORE or CHECK DATABASE, and EXPORT SCHEMA or RECORD.
 
     Each command parses its arguments.
     """
 
     verb: str
-    what: str
+    subject: str
     arguments: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class SetSetting:
     """SET name value."""
 
     name: str
@@ -212,13 +212,13 @@ ConsoleStatement: TypeAlias = (
     | Disconnect
     | CreateDatabase
     | DropDatabase
-    | Listing
+    | ListStatement
     | ShowInfo
     | Browse
     | LoadRecord
     | DisplayRecord
-    | Transfer
-    | Setting
+    | TransferStatement
+    | SetSetting
     | ShowSetting
     | Help
     | Exit

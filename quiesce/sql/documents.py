@@ -25,66 +25,68 @@ from quiesce.records import (
     Short,
 )
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.evaluation import Context, compile_expression
-from quiesce.sql.graph import edge_fields
-from quiesce.sql.operators import arithmetic
-from quiesce.sql.parser import parse
+from quiesce.sql.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.graph import find_edge_fields
+from quiesce.sql.operators import apply_arithmetic
+from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     Assignment,
-    Change,
     Expression,
     Field,
     Increment,
-    Item,
-    Member,
+    MemberAccess,
     MergeContent,
     RemoveFields,
     ReplaceContent,
     Select,
     SetFields,
+    Subscript,
+    UpdateAction,
 )
-from quiesce.sql.values import equal, is_collection, is_number, moment, rid_of, text_of
-from quiesce.unicode import lower_case
+from quiesce.sql.values import are_equal, is_collection, is_number, to_datetime, to_rid, to_text
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import PropertyDefinition
 
 
-def updated_document(element: RecordRow, changes: tuple[Change, ...], context: Context) -> Document:
+def build_updated_document(
+    record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext
+) -> Document:
     """Return the document of a record after the changes of an UPDATE. Each change sees the result of the earlier ones.
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
     """
-    document = copy.deepcopy(element.document)
-    now = RecordRow(element.rid, element.version, document, element.kind)
+    document = copy.deepcopy(record.document)
+    current_row = RecordRow(record.rid, record.version, document, record.kind)
     for change in changes:
         match change:
             case SetFields(assignments) | Increment(assignments):
-                adds = isinstance(change, Increment)
-                for one in assignments:
-                    assign(document, one, now, context, adds=adds)
+                is_increment = isinstance(change, Increment)
+                for assignment in assignments:
+                    apply_assignment(document, assignment, current_row, context, is_increment=is_increment)
             case RemoveFields(removals):
                 for path, value in removals:
-                    _remove(
+                    _remove_field_or_item(
                         document,
                         path,
-                        None if value is None else compile_expression(value, context)(now),
+                        None if value is None else compile_expression(value, context)(current_row),
                         value,
                         context,
-                        now,
+                        current_row,
                     )
             case MergeContent(content):
-                _merge(document, content, context, now)
+                _merge_content(document, content, context, current_row)
             case ReplaceContent(content):
-                fresh = Document() if document.class_name is None else Document({"@class": document.class_name})
-                _merge(fresh, content, context, now)
-                kept = _kept(document, fresh, context.catalog)
+                replacement = Document() if document.class_name is None else Document({"@class": document.class_name})
+                _merge_content(replacement, content, context, current_row)
+                preserved_fields = _select_preserved_fields(document, replacement, context.catalog)
                 document.clear()
-                document.update({**fresh, **kept})
+                document.update({**replacement, **preserved_fields})
     return document
 
 
-def _kept(document: Document, fresh: Document, catalog: Catalog) -> dict[str, Any]:
+def _select_preserved_fields(document: Document, replacement: Document, catalog: Catalog) -> dict[str, Any]:
     """Return the fields that UPDATE ... CONTENT keeps, as in OrientDB.
 
     These are the edges of a vertex, both vertices of an edge, and properties with a default value that the new content
@@ -92,97 +94,113 @@ def _kept(document: Document, fresh: Document, catalog: Catalog) -> dict[str, An
     """
     if document.class_name is None:
         return {}
-    lineage = catalog.lineage(document.class_name)
-    names = [one.name for definition in lineage for one in definition.properties if one.HasField("default_value")]
-    kept = [name for name in names if name not in fresh]
-    if catalog.is_a(document.class_name, "E"):
-        kept += ["out", "in"]
+    lineage = catalog.list_class_and_superclasses(document.class_name)
+    names = [
+        declared.name
+        for definition in lineage
+        for declared in definition.properties
+        if declared.HasField("default_value")
+    ]
+    preserved_names = [name for name in names if name not in replacement]
+    if catalog.is_subclass(document.class_name, "E"):
+        preserved_names += ["out", "in"]
     for direction in ("out", "in"):
         # An empty list holds no edges. It may be an ordinary field.
-        kept += [name for name in edge_fields(document, direction, (), catalog) if document[name]]
-    return {name: document[name] for name in kept if name in document}
+        preserved_names += [name for name in find_edge_fields(document, direction, (), catalog) if document[name]]
+    return {name: document[name] for name in preserved_names if name in document}
 
 
-def assign(document: Document, one: Assignment, row: Row, context: Context, *, adds: bool = False) -> None:
+def apply_assignment(
+    document: Document, assignment: Assignment, row: Row, context: EvaluationContext, *, is_increment: bool = False
+) -> None:
     """Apply one assignment."""
-    value = storable_value(compile_expression(one.value, context)(row))
-    operator = "+" if adds or one.operator == "+=" else "-" if one.operator == "-=" else ""
+    value = to_storable_value(compile_expression(assignment.value, context)(row))
+    operator = "+" if is_increment or assignment.operator == "+=" else "-" if assignment.operator == "-=" else ""
     if operator:
-        value = arithmetic(operator, compile_expression(one.path, context)(row), value)
-    path = one.path
+        value = apply_arithmetic(operator, compile_expression(assignment.path, context)(row), value)
+    path = assignment.path
     if isinstance(path, Field):
-        document[path.name] = as_property_type(value, document.class_name, path.name, context.catalog)
+        document[path.name] = convert_to_property_type(value, document.class_name, path.name, context.catalog)
         return
-    if not isinstance(path, Member | Item):
+    if not isinstance(path, MemberAccess | Subscript):
         raise UnfitValue(detail=f"`{path}` cannot be assigned to")
-    holder = _holder(document, path.base, context, row)
-    if isinstance(path, Member):
-        _put(holder, path.name, value)
+    container = _resolve_path(document, path.base, context, row)
+    if isinstance(path, MemberAccess):
+        _set_item(container, path.name, value)
     else:
-        _put(holder, compile_expression(path.key, context)(row), value)
+        _set_item(container, compile_expression(path.key, context)(row), value)
 
 
-def _holder(document: Document, path: Expression, context: Context, row: Row) -> Any:
+def _resolve_path(document: Document, path: Expression, context: EvaluationContext, row: Row) -> Any:
     match path:
         case Field(name):
             return document.get(name)
-        case Member(base, name):
-            holder = _holder(document, base, context, row)
-            return holder.get(name) if isinstance(holder, Mapping) else None
-        case Item(base, key):
-            holder, place = _holder(document, base, context, row), compile_expression(key, context)(row)
-            if isinstance(holder, Mapping):
-                return holder.get(text_of(place))
-            return holder[place] if isinstance(holder, list) and 0 <= place < len(holder) else None
+        case MemberAccess(base, name):
+            container = _resolve_path(document, base, context, row)
+            return container.get(name) if isinstance(container, Mapping) else None
+        case Subscript(base, key):
+            container, subscript = _resolve_path(document, base, context, row), compile_expression(key, context)(row)
+            if isinstance(container, Mapping):
+                return container.get(to_text(subscript))
+            return container[subscript] if isinstance(container, list) and 0 <= subscript < len(container) else None
     raise UnfitValue(detail=f"`{path}` cannot be assigned to")
 
 
-def _put(holder: Any, key: Any, value: Any) -> None:
-    if isinstance(holder, dict):
-        holder[text_of(key)] = value
-    elif isinstance(holder, list) and isinstance(key, int) and 0 <= key <= len(holder):
-        holder[key : key + 1] = [value]
-    elif isinstance(holder, RID):
-        raise StatementNotSupported(what="SET on what a link leads to", instead=f": it is in another record, {holder}")
+def _set_item(container: Any, key: Any, value: Any) -> None:
+    if isinstance(container, dict):
+        container[to_text(key)] = value
+    elif isinstance(container, list) and isinstance(key, int) and 0 <= key <= len(container):
+        container[key : key + 1] = [value]
+    elif isinstance(container, RID):
+        raise StatementNotSupported(
+            what="SET on what a link leads to", instead=f": it is in another record, {container}"
+        )
     else:
-        raise UnfitValue(detail=f"there is no place `{text_of(key)}` to assign to in `{text_of(holder)}`")
+        raise UnfitValue(detail=f"there is no place `{to_text(key)}` to assign to in `{to_text(container)}`")
 
 
-def _remove(
-    document: Document, path: Expression, value: Any, given: Expression | None, context: Context, row: Row
+def _remove_field_or_item(
+    document: Document,
+    path: Expression,
+    value: Any,
+    value_expression: Expression | None,
+    context: EvaluationContext,
+    row: Row,
 ) -> None:
-    if given is not None:
-        holder = _holder(document, path, context, row)
-        if isinstance(holder, set):
-            holder -= {item for item in holder if equal(item, value)}
-        elif isinstance(holder, list):
-            holder[:] = [item for item in holder if not equal(item, value)]
-        elif isinstance(holder, dict):
-            holder.pop(text_of(value), None)
+    if value_expression is not None:
+        container = _resolve_path(document, path, context, row)
+        if isinstance(container, set):
+            container -= {item for item in container if are_equal(item, value)}
+        elif isinstance(container, list):
+            container[:] = [item for item in container if not are_equal(item, value)]
+        elif isinstance(container, dict):
+            container.pop(to_text(value), None)
         return
     if isinstance(path, Field):
         document.pop(path.name, None)
         return
-    if isinstance(path, Member | Item):
-        holder = _holder(document, path.base, context, row)
-        key = path.name if isinstance(path, Member) else compile_expression(path.key, context)(row)
-        if isinstance(holder, dict):
-            holder.pop(text_of(key), None)
-        elif isinstance(holder, list) and isinstance(key, int) and 0 <= key < len(holder):
-            del holder[key]
+    if isinstance(path, MemberAccess | Subscript):
+        container = _resolve_path(document, path.base, context, row)
+        key = path.name if isinstance(path, MemberAccess) else compile_expression(path.key, context)(row)
+        if isinstance(container, dict):
+            container.pop(to_text(key), None)
+        elif isinstance(container, list) and isinstance(key, int) and 0 <= key < len(container):
+            del container[key]
 
 
-def _merge(document: Document, content: Expression, context: Context, row: Row) -> None:
+def _merge_content(document: Document, content: Expression, context: EvaluationContext, row: Row) -> None:
     fields = compile_expression(content, context)(row)
     if not isinstance(fields, Mapping):
-        raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{text_of(fields)[:100]}`")
+        raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
     for name, value in fields.items():
         if name != "@class":
-            document[name] = as_property_type(storable_value(value), document.class_name, name, context.catalog)
+            document[name] = convert_to_property_type(
+                to_storable_value(value), document.class_name, name, context.catalog
+            )
 
 
-def new_document(
-    class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: Context
+def build_new_document(
+    class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: EvaluationContext
 ) -> Document:
     """Return a new document of a class, with the default values of its properties.
 
@@ -191,21 +209,21 @@ def new_document(
     """
     document = Document() if class_name is None else Document({"@class": class_name})
     if content is not None:
-        _merge(document, content, context, ComputedRow({}))
-    for one in assignments:
-        assign(document, one, ComputedRow(document), context)
-    for definition in () if class_name is None else context.catalog.lineage(class_name):
+        _merge_content(document, content, context, ComputedRow({}))
+    for assignment in assignments:
+        apply_assignment(document, assignment, ComputedRow(document), context)
+    for definition in () if class_name is None else context.catalog.list_class_and_superclasses(class_name):
         for declared in definition.properties:
             if declared.HasField("default_value") and declared.name not in document:
-                value = _default(declared.default_value, context)
-                document[declared.name] = as_property_type(value, class_name, declared.name, context.catalog)
+                value = _evaluate_default_value(declared.default_value, context)
+                document[declared.name] = convert_to_property_type(value, class_name, declared.name, context.catalog)
     return document
 
 
-def _default(text: str, context: Context) -> Any:
+def _evaluate_default_value(text: str, context: EvaluationContext) -> Any:
     """Return the default value of a property: the result if the text is an expression, otherwise the text itself."""
     try:
-        statement = parse(f"SELECT {text}")
+        statement = parse_statement(f"SELECT {text}")
     except InvalidStatement:
         return text
     if not isinstance(statement, Select) or len(statement.projections) != 1 or statement.target is not None:
@@ -214,23 +232,23 @@ def _default(text: str, context: Context) -> Any:
     return text if isinstance(expression, Field) else compile_expression(expression, context)(ComputedRow({}))
 
 
-def storable_value(value: Any) -> Any:
+def to_storable_value(value: Any) -> Any:
     """Convert a computed value to a value that a field can store."""
     if isinstance(value, RecordRow):
         return value.rid
     if isinstance(value, ComputedRow):
         return dict(value.columns)
     if isinstance(value, dict):
-        return type(value)((key, storable_value(item)) for key, item in value.items())
+        return type(value)((key, to_storable_value(item)) for key, item in value.items())
     if type(value) is list:
-        return [storable_value(item) for item in value]
+        return [to_storable_value(item) for item in value]
     return value
 
 
 # --- types
 
 
-def as_property_type(value: Any, class_name: str | None, name: str, catalog: Catalog) -> Any:
+def convert_to_property_type(value: Any, class_name: str | None, name: str, catalog: Catalog) -> Any:
     """Convert a value to the type of its property. Without a declared property, return it unchanged.
 
     Raises:
@@ -240,85 +258,87 @@ def as_property_type(value: Any, class_name: str | None, name: str, catalog: Cat
     if declared is None:
         return value
     try:
-        return _of_type(value, declared)
+        return _convert_to_declared_type(value, declared)
     except (ValueError, ArithmeticError, TypeError, binascii.Error):
         raise UnfitValue(
-            detail=f"`{text_of(value)[:100]}` cannot be converted to {declared.type}, "
+            detail=f"`{to_text(value)[:100]}` cannot be converted to {declared.type}, "
             f"the type of property {class_name}.{name}"
         ) from None
 
 
-def _of_type(value: Any, declared: PropertyDefinition) -> Any:
-    kind = declared.type.upper()
-    if kind in _COLLECTIONS:
+def _convert_to_declared_type(value: Any, declared: PropertyDefinition) -> Any:
+    type_name = declared.type.upper()
+    if type_name in _COLLECTION_CONVERTERS:
         items = list(value) if is_collection(value) else [value]
-        if declared.linked_type and kind.startswith("EMBEDDED"):
-            items = [_single(item, declared.linked_type.upper(), "") for item in items]
-        return _COLLECTIONS[kind](items)
-    if kind in ("EMBEDDEDMAP", "LINKMAP"):
+        if declared.linked_type and type_name.startswith("EMBEDDED"):
+            items = [_convert_scalar(item, declared.linked_type.upper(), "") for item in items]
+        return _COLLECTION_CONVERTERS[type_name](items)
+    if type_name in ("EMBEDDEDMAP", "LINKMAP"):
         if not isinstance(value, Mapping):
             raise TypeError
-        return LinkMap((key, _rid(item)) for key, item in value.items()) if kind == "LINKMAP" else dict(value)
-    return _single(value, kind, declared.linked_class)
+        return (
+            LinkMap((key, _require_rid(item)) for key, item in value.items()) if type_name == "LINKMAP" else dict(value)
+        )
+    return _convert_scalar(value, type_name, declared.linked_class)
 
 
-def _single(value: Any, kind: str, linked_class: str) -> Any:
+def _convert_scalar(value: Any, type_name: str, linked_class: str) -> Any:
     if value is None:
         return None
-    if kind == "EMBEDDED":
+    if type_name == "EMBEDDED":
         if not isinstance(value, Mapping):
             raise TypeError
         class_name = {"@class": linked_class} if linked_class and "@class" not in value else {}
         return Document({**class_name, **value})
-    make = _SINGLES.get(kind)
-    return value if make is None else make(value)
+    convert = _SCALAR_CONVERTERS.get(type_name)
+    return value if convert is None else convert(value)
 
 
-def _integer(make: type[int], bits: int) -> Callable[[Any], int]:
-    def integer(value: Any) -> int:
-        number = int(value) if is_number(value) else int(text_of(value).strip())
+def _make_integer_converter(integer_type: type[int], bits: int) -> Callable[[Any], int]:
+    def to_integer(value: Any) -> int:
+        number = int(value) if is_number(value) else int(to_text(value).strip())
         if not -(1 << bits - 1) <= number < 1 << bits - 1:
             raise ValueError(number)
-        return make(number)
+        return integer_type(number)
 
-    return integer
+    return to_integer
 
 
-def _boolean(value: Any) -> bool:
+def _require_boolean(value: Any) -> bool:
     if isinstance(value, bool):
         return value
     if is_number(value):
         return bool(value != 0)
-    found = {"true": True, "false": False}.get(lower_case(text_of(value).strip()))
-    if found is None:
+    boolean = {"true": True, "false": False}.get(to_lower_case(to_text(value).strip()))
+    if boolean is None:
         raise ValueError(value)
-    return found
+    return boolean
 
 
-def _moment(value: Any) -> Any:
-    found = moment(value)
-    if found is None:
+def _require_datetime(value: Any) -> Any:
+    timestamp = to_datetime(value)
+    if timestamp is None:
         raise ValueError(value)
-    return found
+    return timestamp
 
 
-def _day(value: Any) -> date:
-    found: date = _moment(value).date()
-    return found
+def _require_date(value: Any) -> date:
+    day: date = _require_datetime(value).date()
+    return day
 
 
-def _bytes(value: Any) -> bytes:
-    return value if isinstance(value, bytes) else base64.b64decode(text_of(value), validate=True)
+def _require_bytes(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else base64.b64decode(to_text(value), validate=True)
 
 
-def _rid(value: Any) -> RID:
-    found = rid_of(value)
-    if found is None:
+def _require_rid(value: Any) -> RID:
+    rid = to_rid(value)
+    if rid is None:
         raise ValueError(value)
-    return found
+    return rid
 
 
-def _embedded_set(items: list[Any]) -> Any:
+def _to_embedded_set(items: list[Any]) -> Any:
     try:
         unique = set(items)
     except TypeError:
@@ -327,25 +347,25 @@ def _embedded_set(items: list[Any]) -> Any:
     return unique if len({(type(item), item) for item in items}) == len(unique) else EmbeddedSet(items)
 
 
-_SINGLES: dict[str, Callable[[Any], Any]] = {
-    "BOOLEAN": _boolean,
-    "BYTE": _integer(Byte, 8),
-    "SHORT": _integer(Short, 16),
-    "INTEGER": _integer(int, 32),
-    "LONG": _integer(Long, 64),
-    "FLOAT": lambda value: Float(value if is_number(value) else text_of(value)),
-    "DOUBLE": lambda value: float(value if is_number(value) else text_of(value)),
-    "DECIMAL": lambda value: Decimal(text_of(value)),
-    "STRING": text_of,
-    "DATE": _day,
-    "DATETIME": _moment,
-    "BINARY": _bytes,
-    "LINK": _rid,
+_SCALAR_CONVERTERS: dict[str, Callable[[Any], Any]] = {
+    "BOOLEAN": _require_boolean,
+    "BYTE": _make_integer_converter(Byte, 8),
+    "SHORT": _make_integer_converter(Short, 16),
+    "INTEGER": _make_integer_converter(int, 32),
+    "LONG": _make_integer_converter(Long, 64),
+    "FLOAT": lambda value: Float(value if is_number(value) else to_text(value)),
+    "DOUBLE": lambda value: float(value if is_number(value) else to_text(value)),
+    "DECIMAL": lambda value: Decimal(to_text(value)),
+    "STRING": to_text,
+    "DATE": _require_date,
+    "DATETIME": _require_datetime,
+    "BINARY": _require_bytes,
+    "LINK": _require_rid,
 }
-_COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
+_COLLECTION_CONVERTERS: dict[str, Callable[[list[Any]], Any]] = {
     "EMBEDDEDLIST": list,
-    "EMBEDDEDSET": _embedded_set,
-    "LINKLIST": lambda items: LinkList(map(_rid, items)),
-    "LINKSET": lambda items: LinkSet(map(_rid, items)),
-    "LINKBAG": lambda items: LinkBag(map(_rid, items)),
+    "EMBEDDEDSET": _to_embedded_set,
+    "LINKLIST": lambda items: LinkList(map(_require_rid, items)),
+    "LINKSET": lambda items: LinkSet(map(_require_rid, items)),
+    "LINKBAG": lambda items: LinkBag(map(_require_rid, items)),
 }

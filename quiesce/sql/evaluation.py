@@ -11,51 +11,60 @@ from quiesce.records import RID, Document
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.functions import FUNCTIONS, METHODS
 from quiesce.sql.graph import GRAPH_FUNCTIONS
-from quiesce.sql.linked_records import Links
-from quiesce.sql.operators import COLLATED, TESTS, arithmetic, negative
+from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.operators import COLLATED_OPERATORS, COMPARISONS, apply_arithmetic, negate_number
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
     Arithmetic,
     Between,
-    Call,
     Comparator,
     Comparison,
     ContainsWhere,
     Expression,
     Field,
+    FunctionCall,
     IsDefined,
     IsNull,
-    Item,
     ListLiteral,
     Literal,
     MapLiteral,
-    Member,
-    Method,
+    MemberAccess,
+    MethodCall,
     Negative,
     Not,
     Or,
     Select,
     Star,
     Subquery,
+    Subscript,
 )
-from quiesce.sql.values import INTEGER, LONG, compare, is_collection, is_number, items_of, number_kind, text_of
-from quiesce.unicode import lower_case
+from quiesce.sql.values import (
+    INTEGER,
+    LONG,
+    compare_values,
+    get_number_type,
+    is_collection,
+    is_number,
+    list_items,
+    to_text,
+)
+from quiesce.unicode import to_lower_case
 
-Compute: TypeAlias = Callable[[Row], Any]
+Evaluator: TypeAlias = Callable[[Row], Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class EvaluationContext:
     """The inputs of expressions besides the row: linked records, the schema, and the rows of subqueries."""
 
-    links: Links
+    links: LinkCache
     catalog: Catalog
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
 
 
-def compile_expression(expression: Expression, context: Context) -> Compute:  # noqa: C901  one case for each form
+def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
     """Return a function that evaluates an expression for a row.
 
     Raises:
@@ -65,48 +74,48 @@ def compile_expression(expression: Expression, context: Context) -> Compute:  # 
         case Literal(value):
             return lambda _: value
         case ListLiteral(items):
-            parts = [compile_expression(item, context) for item in items]
-            return lambda row: [part(row) for part in parts]
+            evaluators = [compile_expression(item, context) for item in items]
+            return lambda row: [evaluate(row) for evaluate in evaluators]
         case MapLiteral(entries):
-            return _map(entries, context)
+            return _compile_map(entries, context)
         case Field(name):
-            return _field(name)
-        case Member(base, name):
-            inner = compile_expression(base, context)
-            return lambda row: member(inner(row), name, context)
-        case Item(base, key):
-            return _item(base, key, context)
-        case Call(name, arguments):
-            return _call(name, [], arguments, context)
-        case Method(base, name, arguments):
-            return _call(name, [compile_expression(base, context)], arguments, context)
+            return _compile_field(name)
+        case MemberAccess(base, name):
+            evaluate_operand = compile_expression(base, context)
+            return lambda row: get_member(evaluate_operand(row), name, context)
+        case Subscript(base, key):
+            return _compile_subscript(base, key, context)
+        case FunctionCall(name, arguments):
+            return _compile_call(name, [], arguments, context)
+        case MethodCall(base, name, arguments):
+            return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case Arithmetic(operator, left, right):
-            one, other = compile_expression(left, context), compile_expression(right, context)
-            return lambda row: arithmetic(operator, one(row), other(row))
+            evaluate_left, evaluate_right = compile_expression(left, context), compile_expression(right, context)
+            return lambda row: apply_arithmetic(operator, evaluate_left(row), evaluate_right(row))
         case Negative(operand):
-            inner = compile_expression(operand, context)
-            return lambda row: negative(inner(row))
+            evaluate_operand = compile_expression(operand, context)
+            return lambda row: negate_number(evaluate_operand(row))
         case Subquery(select):
-            rows = [_found(row) for row in context.subqueries[select]]
+            rows = [_subquery_row_to_value(row) for row in context.subqueries[select]]
             return lambda _: rows
         case Star():
             raise StatementNotSupported(what="* as a value", instead="")
         case _:
-            return _condition(expression, context)
+            return _compile_predicate(expression, context)
 
 
-def compile_condition(condition: Expression | None, context: Context) -> Callable[[Row], bool]:
+def compile_condition(condition: Expression | None, context: EvaluationContext) -> Callable[[Row], bool]:
     """Return a function that tests whether a row matches a condition. Without a condition, every row matches."""
     if condition is None:
         return lambda _: True
-    compute = compile_expression(condition, context)
-    return lambda row: compute(row) is True
+    evaluate = compile_expression(condition, context)
+    return lambda row: evaluate(row) is True
 
 
 # --- values
 
 
-def _found(row: Row) -> Any:
+def _subquery_row_to_value(row: Row) -> Any:
     """Convert a row of a subquery to a value: a record id, the value of a single column, or a map of all columns."""
     if isinstance(row, RecordRow):
         return row.rid
@@ -114,185 +123,191 @@ def _found(row: Row) -> Any:
     return next(iter(values.values())) if len(values) == 1 else values
 
 
-def _map(entries: tuple[tuple[str, Expression], ...], context: Context) -> Compute:
-    parts = [
+def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
+    evaluators = [
         (key, compile_expression(value, context)) for key, value in entries if key not in ("@type", "@version", "@rid")
     ]
     names = {key for key, _ in entries}
-    kind = Document if names & {"@type", "@class"} else dict
-    return lambda row: kind((key, part(row)) for key, part in parts)
+    map_type = Document if names & {"@type", "@class"} else dict
+    return lambda row: map_type((key, evaluate(row)) for key, evaluate in evaluators)
 
 
-def _field(name: str) -> Compute:
+def _compile_field(name: str) -> Evaluator:
     if name[:1] == "$":
         raise StatementNotSupported(what=f"The variable {name}", instead="")
     return lambda row: row.get(name)
 
 
-def member(value: Any, name: str, context: Context) -> Any:
+def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     """Return `value.name`. For a collection, return the list of `item.name`."""
     if isinstance(value, RID):
-        found = context.links.get(value)
-        return None if found is None else found.get(name)
+        record = context.links.get(value)
+        return None if record is None else record.get(name)
     if isinstance(value, Mapping):
         return value.get(name)
     if is_collection(value):
-        items = items_of(value)
+        items = list_items(value)
         context.links.get_all(item for item in items if isinstance(item, RID))
-        return [member(item, name, context) for item in items]
+        return [get_member(item, name, context) for item in items]
     return value.get(name) if isinstance(value, RecordRow | ComputedRow) else None
 
 
-def _item(base: Expression, key: Expression, context: Context) -> Compute:
-    inner = compile_expression(base, context)
+def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
+    evaluate_base = compile_expression(base, context)
     if isinstance(key, CONDITIONS):
-        fits = compile_condition(key, context)
+        predicate = compile_condition(key, context)
 
-        def fitting(row: Row) -> Any:
-            value = inner(row)
+        def filter_items(row: Row) -> Any:
+            value = evaluate_base(row)
             if value is None:
                 return None
             return [
                 item
-                for item in (items_of(value) if is_collection(value) else [value])
-                if item_fits(item, fits, context)
+                for item in (list_items(value) if is_collection(value) else [value])
+                if item_matches(item, predicate, context)
             ]
 
-        return fitting
-    place = compile_expression(key, context)
+        return filter_items
+    evaluate_key = compile_expression(key, context)
 
-    def item(row: Row) -> Any:
-        value, at = inner(row), place(row)
+    def get_item(row: Row) -> Any:
+        value, subscript = evaluate_base(row), evaluate_key(row)
         if isinstance(value, Mapping):
-            return value.get(text_of(at))
-        if isinstance(value, RID) and isinstance(at, str):
-            return member(value, at, context)
-        if is_collection(value) and is_number(at):
-            items = items_of(value)
-            return items[int(at)] if 0 <= at < len(items) else None
+            return value.get(to_text(subscript))
+        if isinstance(value, RID) and isinstance(subscript, str):
+            return get_member(value, subscript, context)
+        if is_collection(value) and is_number(subscript):
+            items = list_items(value)
+            return items[int(subscript)] if 0 <= subscript < len(items) else None
         return None
 
-    return item
+    return get_item
 
 
-def item_fits(item: Any, fits: Callable[[Row], bool], context: Context) -> bool:
+def item_matches(item: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
     """Return whether a record, document or map matches a condition. Other values never match."""
     if isinstance(item, RID):
-        found = context.links.get(item)
-        return found is not None and fits(found)
+        record = context.links.get(item)
+        return record is not None and predicate(record)
     if isinstance(item, Mapping):
-        return fits(ComputedRow(dict(item)))
-    return isinstance(item, RecordRow | ComputedRow) and fits(item)
+        return predicate(ComputedRow(dict(item)))
+    return isinstance(item, RecordRow | ComputedRow) and predicate(item)
 
 
-def _call(name: str, base: list[Compute], arguments: tuple[Expression, ...], context: Context) -> Compute:
+def _compile_call(
+    name: str, base: list[Evaluator], arguments: tuple[Expression, ...], context: EvaluationContext
+) -> Evaluator:
     """Compile a function, or a method if there is a base: the value before the point."""
-    parts = [compile_expression(argument, context) for argument in arguments]
-    step = GRAPH_FUNCTIONS.get(lower_case(name))
-    if step is not None:
+    evaluators = [compile_expression(argument, context) for argument in arguments]
+    graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
+    if graph_function is not None:
         start = base[0] if base else lambda row: row
-        return lambda row: step(start(row), [text_of(part(row)) for part in parts], context.links, context.catalog)
-    function = (METHODS if base else FUNCTIONS).get(lower_case(name))
+        return lambda row: graph_function(
+            start(row), [to_text(evaluate(row)) for evaluate in evaluators], context.links, context.catalog
+        )
+    function = (METHODS if base else FUNCTIONS).get(to_lower_case(name))
     if function is None:
         raise StatementNotSupported(what=f"The method .{name}()" if base else f"The function {name}()", instead="")
-    if len(parts) not in function.arguments:
-        raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(parts)} arguments")
-    call, inputs = function.call, [*base, *parts]
-    return lambda row: call(*[one(row) for one in inputs])
+    if len(evaluators) not in function.arity:
+        raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(evaluators)} arguments")
+    call, inputs = function.call, [*base, *evaluators]
+    return lambda row: call(*[evaluate(row) for evaluate in inputs])
 
 
 # --- conditions
 
 
-def _condition(expression: Expression, context: Context) -> Compute:
+def _compile_predicate(expression: Expression, context: EvaluationContext) -> Evaluator:
     match expression:
         case And(operands):
-            parts = [compile_condition(operand, context) for operand in operands]
-            return lambda row: all(part(row) for part in parts)
+            predicates = [compile_condition(operand, context) for operand in operands]
+            return lambda row: all(operand_predicate(row) for operand_predicate in predicates)
         case Or(operands):
-            parts = [compile_condition(operand, context) for operand in operands]
-            return lambda row: any(part(row) for part in parts)
+            predicates = [compile_condition(operand, context) for operand in operands]
+            return lambda row: any(operand_predicate(row) for operand_predicate in predicates)
         case Not(operand):
-            part = compile_condition(operand, context)
-            return lambda row: not part(row)
+            operand_predicate = compile_condition(operand, context)
+            return lambda row: not operand_predicate(row)
         case IsNull(operand, negated):
-            value = compile_expression(operand, context)
-            return lambda row: (value(row) is None) is not negated
+            evaluate = compile_expression(operand, context)
+            return lambda row: (evaluate(row) is None) is not negated
         case IsDefined(operand, negated):
-            return _is_defined(operand, negated, context)
+            return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
-            return _between(
+            return _compile_between(
                 compile_expression(operand, context),
                 compile_expression(low, context),
                 compile_expression(high, context),
             )
         case ContainsWhere(operand, condition):
-            value, fits = compile_expression(operand, context), compile_condition(condition, context)
-            return lambda row: contains_where(value(row), fits, context)
+            evaluate, predicate = compile_expression(operand, context), compile_condition(condition, context)
+            return lambda row: any_item_matches(evaluate(row), predicate, context)
         case Comparison():
-            return _comparison(expression, context)
+            return _compile_comparison(expression, context)
     raise AssertionError(expression)
 
 
-def _is_defined(operand: Expression, negated: bool, context: Context) -> Compute:
+def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationContext) -> Evaluator:
     if isinstance(operand, Field):
         name = operand.name
         return lambda row: (name in row) is not negated
-    value = compile_expression(operand, context)
-    return lambda row: (value(row) is not None) is not negated
+    evaluate = compile_expression(operand, context)
+    return lambda row: (evaluate(row) is not None) is not negated
 
 
-def _between(value: Compute, low: Compute, high: Compute) -> Compute:
-    def between(row: Row) -> bool:
-        first, minimum, maximum = value(row), low(row), high(row)
-        if is_number(first) and number_kind(first) in (INTEGER, LONG):
+def _compile_between(evaluate_value: Evaluator, evaluate_low: Evaluator, evaluate_high: Evaluator) -> Evaluator:
+    def is_between(row: Row) -> bool:
+        value, minimum, maximum = evaluate_value(row), evaluate_low(row), evaluate_high(row)
+        if is_number(value) and get_number_type(value) in (INTEGER, LONG):
             # OrientDB converts the bounds to integers, too.
             minimum, maximum = (int(bound) if is_number(bound) else bound for bound in (minimum, maximum))
-        below, above = compare(first, minimum), compare(first, maximum)
-        return below is not None and above is not None and below >= 0 >= above
+        order_to_minimum, order_to_maximum = compare_values(value, minimum), compare_values(value, maximum)
+        return (
+            order_to_minimum is not None and order_to_maximum is not None and order_to_minimum >= 0 >= order_to_maximum
+        )
 
-    return between
+    return is_between
 
 
-def contains_where(value: Any, fits: Callable[[Row], bool], context: Context) -> bool:
+def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
         return False
     if any(isinstance(item, RID) for item in value):
         context.links.get_all(item for item in value if isinstance(item, RID))
-    return any(item_fits(item, fits, context) for item in value)
+    return any(item_matches(item, predicate, context) for item in value)
 
 
-def _comparison(expression: Comparison, context: Context) -> Compute:
+def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
     left, right = compile_expression(expression.left, context), compile_expression(expression.right, context)
     if operator is Comparator.INSTANCEOF:
-        return lambda row: _instance_of(left(row), right(row), context)
-    test = TESTS[operator]
-    collated = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
-    if not collated or operator not in COLLATED:
+        return lambda row: _is_instance_of(left(row), right(row), context)
+    test = COMPARISONS[operator]
+    field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
+    if not field_names or operator not in COLLATED_OPERATORS:
         return lambda row: test(left(row), right(row))
     ignores_case = context.catalog.ignores_case
 
-    def collating(row: Row) -> bool:
-        one, other = left(row), right(row)
-        if any(ignores_case(row.class_name, name) for name in collated):
-            one, other = _lower(one), _lower(other)
-        return test(one, other)
+    def compare_with_collation(row: Row) -> bool:
+        left_value, right_value = left(row), right(row)
+        if any(ignores_case(row.class_name, name) for name in field_names):
+            left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
+        return test(left_value, right_value)
 
-    return collating
+    return compare_with_collation
 
 
-def _lower(value: Any) -> Any:
+def _lower_case_value(value: Any) -> Any:
     if isinstance(value, str):
-        return lower_case(value)
-    return [_lower(item) for item in value] if is_collection(value) else value
+        return to_lower_case(value)
+    return [_lower_case_value(item) for item in value] if is_collection(value) else value
 
 
-def _instance_of(value: Any, class_name: Any, context: Context) -> bool:
-    family = context.catalog.family(text_of(class_name))
+def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:
+    subclass_names = context.catalog.get_subclass_names(to_text(class_name))
     if isinstance(value, RID):
         value = context.links.get(value)
     if isinstance(value, RecordRow | ComputedRow | Document):
         value = value.class_name
-    return isinstance(value, str) and lower_case(value) in family
+    return isinstance(value, str) and to_lower_case(value) in subclass_names

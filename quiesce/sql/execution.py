@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError
-from quiesce.sql.changes import Changes
-from quiesce.sql.queries import Queries
-from quiesce.sql.reading import DatabaseAccess
+from quiesce.sql.changes import WriteExecutor
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.queries import QueryExecutor
 from quiesce.sql.rows import Row
-from quiesce.sql.schema_statements import SchemaStatement, schema_changes
+from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
 from quiesce.sql.syntax import (
     CreateEdge,
     CreateVertex,
@@ -25,9 +25,9 @@ from quiesce.sql.syntax import (
 )
 from quiesce.v1.database_pb2 import Database
 
-ChangingStatement: TypeAlias = RecordStatement | SchemaStatement
+WriteStatement: TypeAlias = RecordStatement | SchemaStatement
 # Number of attempts if nodes fail before the statement has delivered a row or changed a record.
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,20 +52,20 @@ def run_query(database: DatabaseAccess, select: object) -> Generator[Row]:
     """
     if not isinstance(select, Select):
         raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
-    return _rows(database, select)
+    return _run_select_with_retries(database, select)
 
 
-def _rows(database: DatabaseAccess, select: Select) -> Generator[Row]:
-    for left in reversed(range(ATTEMPTS)):
+def _run_select_with_retries(database: DatabaseAccess, select: Select) -> Generator[Row]:
+    for retries_left in reversed(range(MAX_ATTEMPTS)):
         delivered = False
         try:
-            with database.view() as view:
-                for row in Queries(view).select(select):
+            with database.open_view() as view:
+                for row in QueryExecutor(view).execute_select(select):
                     delivered = True
                     yield row
             return
         except QuiesceError as error:
-            if delivered or not left or not database.lost_view(error):
+            if delivered or not retries_left or not database.is_view_lost(error):
                 raise
 
 
@@ -77,39 +77,39 @@ def run_command(database: DatabaseAccess, statement: object) -> CommandResult:
         PartlyApplied: it failed after it had changed some records.
         QuiesceError: it failed, and nothing was changed.
     """
-    if not isinstance(statement, ChangingStatement):
+    if not isinstance(statement, WriteStatement):
         raise InvalidRequest(detail="`command` takes a statement that changes records or the schema; use `query`")
-    for left in reversed(range(ATTEMPTS)):
+    for retries_left in reversed(range(MAX_ATTEMPTS)):
         try:
-            return _change(database, statement)
+            return _execute_write_statement(database, statement)
         except QuiesceError as error:
-            if not left or not database.lost_view(error):
+            if not retries_left or not database.is_view_lost(error):
                 raise
     raise AssertionError
 
 
-def _change(database: DatabaseAccess, statement: ChangingStatement) -> CommandResult:
-    changes = Changes(database)
+def _execute_write_statement(database: DatabaseAccess, statement: WriteStatement) -> CommandResult:
+    executor = WriteExecutor(database)
     match statement:
         case Insert():
-            return _created(changes.insert(statement))
+            return _build_creation_result(executor.insert(statement))
         case CreateVertex():
-            return _created(changes.create_vertex(statement))
+            return _build_creation_result(executor.create_vertex(statement))
         case CreateEdge():
-            return _created(changes.create_edge(statement))
+            return _build_creation_result(executor.create_edge(statement))
         case Update():
-            return CommandResult(changes.update(statement))
+            return CommandResult(executor.update(statement))
         case Delete():
-            return CommandResult(changes.delete(statement))
+            return CommandResult(executor.delete(statement))
         case DeleteEdgesBetween():
-            return CommandResult(changes.delete_between(statement))
+            return CommandResult(executor.delete_edges_between(statement))
         case Truncate():
-            return CommandResult(changes.truncate(statement))
+            return CommandResult(executor.truncate(statement))
         case _:
-            with database.view() as view:
-                wanted = schema_changes(statement, view.catalog)
-            return CommandResult(database=database.alter_schema(wanted) if wanted else None)
+            with database.open_view() as view:
+                changes = plan_schema_changes(statement, view.catalog)
+            return CommandResult(database=database.alter_schema(changes) if changes else None)
 
 
-def _created(records: Sequence[Row]) -> CommandResult:
+def _build_creation_result(records: Sequence[Row]) -> CommandResult:
     return CommandResult(len(records), records)

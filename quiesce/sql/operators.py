@@ -22,94 +22,94 @@ from quiesce.sql.values import (
     INTEGER,
     LONG,
     MILLISECOND,
-    as_float,
-    compare,
-    equal,
+    are_equal,
+    are_equal_or_both_null,
+    compare_values,
+    compile_regex,
+    get_number_type,
     is_collection,
     is_number,
-    like,
-    moment,
-    number_kind,
-    pattern_of,
-    same,
-    text_of,
+    matches_like_pattern,
+    to_datetime,
+    to_float32,
+    to_text,
 )
 
 # Java's BigDecimal is exact for all operations except division.
 _EXACT = Context(prec=1_000)
 
 
-def arithmetic(operator: str, left: Any, right: Any) -> Any:
+def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
     """Return `left operator right`. An INTEGER overflows as in Java.
 
     Raises:
         UnfitValue: a division by zero.
     """
     if operator == "+":
-        return _plus(left, right)
+        return _add_values(left, right)
     if operator == "-":
         if not is_number(left if left is not None else 0) or not is_number(right if right is not None else 0):
-            return _minus_time(left, right)
+            return _subtract_times(left, right)
         if left is None and right is None:
             return None
-        return left if right is None else _numeric("-", 0 if left is None else left, right)
+        return left if right is None else _apply_to_numbers("-", 0 if left is None else left, right)
     if left is None or right is None or not is_number(left) or not is_number(right):
         return None
-    return _numeric(operator, left, right)
+    return _apply_to_numbers(operator, left, right)
 
 
-def negative(value: Any) -> Any:
+def negate_number(value: Any) -> Any:
     """Return the value with the opposite sign, or null if it is not a number."""
-    return _numeric("-", 0, value) if is_number(value) else None
+    return _apply_to_numbers("-", 0, value) if is_number(value) else None
 
 
-def _plus(left: Any, right: Any) -> Any:
+def _add_values(left: Any, right: Any) -> Any:
     if left is None or right is None:
         return left if right is None else right
     if is_number(left) and is_number(right):
-        return _numeric("+", left, right)
+        return _apply_to_numbers("+", left, right)
     if isinstance(left, date) or isinstance(right, date):
-        total = sum(_milliseconds(one) for one in (left, right))
-        return moment(total)
-    return text_of(left) + text_of(right)
+        sum_ms = sum(_to_milliseconds(operand) for operand in (left, right))
+        return to_datetime(sum_ms)
+    return to_text(left) + to_text(right)
 
 
-def _minus_time(left: Any, right: Any) -> Any:
+def _subtract_times(left: Any, right: Any) -> Any:
     if isinstance(left, date) or isinstance(right, date):
-        return moment(_milliseconds(left) - _milliseconds(right))
+        return to_datetime(_to_milliseconds(left) - _to_milliseconds(right))
     return None
 
 
-def _milliseconds(value: Any) -> int:
-    if isinstance(value, date) and (found := moment(value)) is not None:
-        return (found - EPOCH) // MILLISECOND
+def _to_milliseconds(value: Any) -> int:
+    if isinstance(value, date) and (timestamp := to_datetime(value)) is not None:
+        return (timestamp - EPOCH) // MILLISECOND
     return int(value) if is_number(value) else 0
 
 
-def _numeric(operator: str, left: Any, right: Any) -> Any:
-    kind = max(number_kind(left), number_kind(right))
+def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
+    kind = max(get_number_type(left), get_number_type(right))
     try:
         if kind == INTEGER:
-            return _integers(operator, int(left), int(right))
+            return _apply_to_int32(operator, int(left), int(right))
         if kind == LONG:
-            result = _whole(operator, int(left), int(right))
-            return Long(_wrapped(result, 64)) if isinstance(result, int) else result
+            result = _apply_to_integers(operator, int(left), int(right))
+            return Long(_wrap_overflow(result, 64)) if isinstance(result, int) else result
         if kind == FLOAT:
-            return Float(_reals(operator, as_float(left), as_float(right)))
+            return Float(_apply_to_floats(operator, to_float32(left), to_float32(right)))
         if kind == DOUBLE:
-            return _reals(operator, float(left), float(right))
-        return _decimals(operator, _decimal(left), _decimal(right))
+            return _apply_to_floats(operator, float(left), float(right))
+        return _apply_to_decimals(operator, _to_decimal(left), _to_decimal(right))
     except ArithmeticError as error:
         raise UnfitValue(
-            detail=f"{text_of(left)} {operator} {text_of(right)} cannot be computed: {type(error).__name__}"
+            detail=f"{to_text(left)} {operator} {to_text(right)} cannot be computed: {type(error).__name__}"
         ) from None
 
 
-def _integers(operator: str, left: int, right: int) -> Any:
-    result = _whole(operator, left, right)
+def _apply_to_int32(operator: str, left: int, right: int) -> Any:
+    result = _apply_to_integers(operator, left, right)
     if not isinstance(result, int):
         return result
-    wrapped = _wrapped(result, 32)
+    wrapped = _wrap_overflow(result, 32)
     # OrientDB detects only these two overflows, and then returns a LONG.
     if operator == "+" and wrapped < 0 < min(left, right):
         return Long(result)
@@ -118,7 +118,7 @@ def _integers(operator: str, left: int, right: int) -> Any:
     return wrapped
 
 
-def _whole(operator: str, left: int, right: int) -> int | float:
+def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
     match operator:
         case "+":
             return left + right
@@ -133,12 +133,12 @@ def _whole(operator: str, left: int, right: int) -> int | float:
             return left / right if remainder else left // right
 
 
-def _wrapped(value: int, bits: int) -> int:
+def _wrap_overflow(value: int, bits: int) -> int:
     half = 1 << bits - 1
     return (value + half) % (half << 1) - half
 
 
-def _reals(operator: str, left: float, right: float) -> float:
+def _apply_to_floats(operator: str, left: float, right: float) -> float:
     operations: dict[str, Callable[[float, float], float]] = {
         "+": lambda a, b: a + b,
         "-": lambda a, b: a - b,
@@ -152,11 +152,11 @@ def _reals(operator: str, left: float, right: float) -> float:
         raise ZeroDivisionError(str(error)) from None
 
 
-def _decimal(value: Any) -> Decimal:
+def _to_decimal(value: Any) -> Decimal:
     return value if isinstance(value, Decimal) else Decimal(value)
 
 
-def _decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
+def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
     match operator:
         case "+":
             return _EXACT.add(left, right)
@@ -172,49 +172,49 @@ def _decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
             return _EXACT.divide(left, right).quantize(scale, ROUND_HALF_UP, _EXACT)
 
 
-def average(total: Any, count: int) -> Any:
+def compute_average(total: Any, count: int) -> Any:
     """Return a sum divided by a count, in the type of the sum. For integers, the fraction is dropped.
 
     Raises:
         UnfitValue: the result has too many digits.
     """
-    kind = number_kind(total)
+    kind = get_number_type(total)
     if kind in (INTEGER, LONG):
-        whole = int(math.copysign(1, total)) * (abs(total) // count)
-        return Long(whole) if kind == LONG else whole
+        quotient = int(math.copysign(1, total)) * (abs(total) // count)
+        return Long(quotient) if kind == LONG else quotient
     if kind == FLOAT:
         return Float(total / count)
-    return total / count if kind == DOUBLE else _numeric("/", total, count)
+    return total / count if kind == DOUBLE else _apply_to_numbers("/", total, count)
 
 
-def total(values: Iterable[Any]) -> Any:
+def sum_numbers(values: Iterable[Any]) -> Any:
     """Return the sum of numbers in the widest of their types, or None if there are no numbers."""
-    found = None
+    result = None
     for value in values:
-        found = value if found is None else _numeric("+", found, value)
-    return found
+        result = value if result is None else _apply_to_numbers("+", result, value)
+    return result
 
 
-def _ordered(accept: Callable[[int], bool]) -> Callable[[Any, Any], bool]:
-    def test(left: Any, right: Any) -> bool:
-        order = compare(left, right)
+def _make_order_test(accept: Callable[[int], bool]) -> Callable[[Any, Any], bool]:
+    def test_order(left: Any, right: Any) -> bool:
+        order = compare_values(left, right)
         return order is not None and accept(order)
 
-    return test
+    return test_order
 
 
-def _contains(value: Any, wanted: Any) -> bool:
+def _contains_item(value: Any, operand: Any) -> bool:
     if not is_collection(value):
         return False
-    if is_collection(wanted):
+    if is_collection(operand):
         # A list of one item also matches the item itself. A longer list matches only an item that is an equal list.
-        if len(wanted) == 1 and _contains(value, next(iter(wanted))):
+        if len(operand) == 1 and _contains_item(value, next(iter(operand))):
             return True
-        return any(is_collection(item) and equal(item, wanted) for item in value)
-    return any(same(item, wanted) for item in value)
+        return any(is_collection(item) and are_equal(item, operand) for item in value)
+    return any(are_equal_or_both_null(item, operand) for item in value)
 
 
-def _within(value: Any, collection: Any) -> bool:
+def _is_in_collection(value: Any, collection: Any) -> bool:
     if not is_collection(collection):
         return False
     if isinstance(value, str | RID):
@@ -223,47 +223,51 @@ def _within(value: Any, collection: Any) -> bool:
             return True
         if isinstance(collection, list) and value in collection:
             return True
-    return any(equal(value, item) for item in collection)
+    return any(are_equal(value, item) for item in collection)
 
 
-def _contains_all(value: Any, wanted: Any) -> bool:
-    items = wanted if is_collection(wanted) else [wanted]
-    return is_collection(value) and all(any(same(item, one) for item in value) for one in items)
+def _contains_all(value: Any, operand: Any) -> bool:
+    items = operand if is_collection(operand) else [operand]
+    return is_collection(value) and all(
+        any(are_equal_or_both_null(item, operand_item) for item in value) for operand_item in items
+    )
 
 
-def _contains_any(value: Any, wanted: Any) -> bool:
-    items = wanted if is_collection(wanted) else [wanted]
-    return is_collection(value) and any(any(same(item, one) for item in value) for one in items)
+def _contains_any(value: Any, operand: Any) -> bool:
+    items = operand if is_collection(operand) else [operand]
+    return is_collection(value) and any(
+        any(are_equal_or_both_null(item, operand_item) for item in value) for operand_item in items
+    )
 
 
-def _matches(value: Any, pattern: Any) -> bool:
-    return value is not None and pattern is not None and pattern_of(text_of(pattern)).matches(text_of(value))
+def _matches_regex(value: Any, pattern: Any) -> bool:
+    return value is not None and pattern is not None and compile_regex(to_text(pattern)).matches(to_text(value))
 
 
-TESTS: dict[Comparator, Callable[[Any, Any], bool]] = {
-    Comparator.EQUAL: equal,
-    Comparator.NOT_EQUAL: lambda left, right: not equal(left, right),
-    Comparator.LESS: _ordered(lambda order: order < 0),
-    Comparator.LESS_OR_EQUAL: _ordered(lambda order: order <= 0),
-    Comparator.GREATER: _ordered(lambda order: order > 0),
-    Comparator.GREATER_OR_EQUAL: _ordered(lambda order: order >= 0),
-    Comparator.LIKE: like,
-    Comparator.MATCHES: _matches,
-    Comparator.CONTAINS: _contains,
+COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
+    Comparator.EQUAL: are_equal,
+    Comparator.NOT_EQUAL: lambda left, right: not are_equal(left, right),
+    Comparator.LESS: _make_order_test(lambda order: order < 0),
+    Comparator.LESS_OR_EQUAL: _make_order_test(lambda order: order <= 0),
+    Comparator.GREATER: _make_order_test(lambda order: order > 0),
+    Comparator.GREATER_OR_EQUAL: _make_order_test(lambda order: order >= 0),
+    Comparator.LIKE: matches_like_pattern,
+    Comparator.MATCHES: _matches_regex,
+    Comparator.CONTAINS: _contains_item,
     Comparator.CONTAINS_ALL: _contains_all,
     Comparator.CONTAINS_ANY: _contains_any,
-    Comparator.CONTAINS_KEY: lambda value, key: isinstance(value, Mapping) and text_of(key) in value,
-    Comparator.CONTAINS_VALUE: lambda value, one: (
-        isinstance(value, Mapping) and any(equal(item, one) for item in value.values())
+    Comparator.CONTAINS_KEY: lambda value, key: isinstance(value, Mapping) and to_text(key) in value,
+    Comparator.CONTAINS_VALUE: lambda value, operand: (
+        isinstance(value, Mapping) and any(are_equal(item, operand) for item in value.values())
     ),
     Comparator.CONTAINS_TEXT: lambda value, text: (
-        isinstance(value, str) and text is not None and text_of(text) in value
+        isinstance(value, str) and text is not None and to_text(text) in value
     ),
-    Comparator.IN: _within,
-    Comparator.NOT_IN: lambda value, collection: not _within(value, collection),
+    Comparator.IN: _is_in_collection,
+    Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
 }
 # Operators that respect the collate of a property.
-COLLATED = frozenset(
+COLLATED_OPERATORS = frozenset(
     (
         Comparator.EQUAL,
         Comparator.NOT_EQUAL,

@@ -17,17 +17,17 @@ from quiesce.sql.console_statements import ConsoleStatement
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Explain, RecordStatement, Select
-from quiesce.sql.syntax_builder import SyntaxBuilder, build_syntax
+from quiesce.sql.syntax_builder import SyntaxBuilder, build_syntax_tree
 
 Statement: TypeAlias = Select | Explain | RecordStatement | SchemaStatement | ConsoleStatement
 
 # Maximum length of a statement. A longer text is most likely data that was pasted by mistake.
-STATEMENT_CHARACTERS = 1 << 20
+MAX_STATEMENT_CHARACTERS = 1 << 20
 # Longer texts contain their data, so they do not repeat.
-_KEPT_CHARACTERS = 2_000
+_MAX_CACHED_CHARACTERS = 2_000
 
 # Statements of OrientDB that Quiesce does not support, by their first words, with the alternative.
-_OTHERS = {
+_UNSUPPORTED_STATEMENTS = {
     "MATCH": "SELECT with out(), in() and both() goes along edges",
     "FIND": "SELECT FROM [#1:2, #1:3] reads records by their ids",
     "PROFILE": "EXPLAIN shows how a query is answered",
@@ -43,7 +43,7 @@ _OTHERS = {
     "REBUILD INDEX": "indexes are always up to date",
     "OPTIMIZE": "",
     "REPAIR": "the shell's `quiesce check` examines a node, CHECK DATABASE the records",
-    "COMPARE": "quiesce.orientdb.compare_exports compares two exports",
+    "COMPARE": "quiesce_core.orientdb.compare_exports compares two exports",
     "FREEZE": "a backup needs no freeze here",
     "RELEASE": "a backup needs no freeze here",
     "HA": "the shell's `quiesce nodes` shows the nodes",
@@ -61,11 +61,11 @@ _OTHERS = {
     "LIVE": "",
 }
 # Unsupported clauses, which can occur anywhere in a statement.
-_CLAUSES = frozenset(
+_UNSUPPORTED_CLAUSES = frozenset(
     ("LET", "UNWIND", "FETCHPLAN", "TIMEOUT", "LOCK", "PARALLEL", "NOCACHE", "UPSERT", "RETURN", "RETRY", "PUT", "ADD",
      "ENGINE", "BATCH", "WHILE", "MAXDEPTH", "STRATEGY", "COLLATE", "RUNTIME", "BLOB", "CLUSTERS", "EDGE",)
 )  # fmt: skip
-_MEANINGS = {
+_TOKEN_DESCRIPTIONS = {
     "NAME": "a name",
     "QUOTED": "",
     "RID": "a record id",
@@ -93,26 +93,26 @@ _MEANINGS = {
     "ASSIGN": "",
     "$END": "the end",
 }
-_SIGNS = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",", "DOT": ".",
+_PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",", "DOT": ".",
           "EQUAL": "=", "COLON": ":"}  # fmt: skip
 _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
 
 
 @cache
-def parser() -> Lark:
+def get_parser() -> Lark:
     """Return the parser. It is created on the first call."""
     grammar = resources.files(__package__).joinpath("grammar.lark").read_text(encoding="utf-8")
     return Lark(grammar, parser="lalr", lexer="contextual", maybe_placeholders=False)
 
 
 @lru_cache(maxsize=256)
-def _tree(text: str) -> ParseTree:
+def _parse_with_cache(text: str) -> ParseTree:
     """Parse a statement. Programs repeat the same few texts with other parameters, so the results are kept."""
-    return parser().parse(text)
+    return get_parser().parse(text)
 
 
-def parse(text: str, *, line: int = 1, column: int = 1, parameters: Parameters | None = None) -> Statement:
+def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Parameters | None = None) -> Statement:
     """Return the syntax tree of one statement. The text must not include the final semicolon.
 
     Args:
@@ -126,28 +126,28 @@ def parse(text: str, *, line: int = 1, column: int = 1, parameters: Parameters |
         InvalidStatement: the syntax is invalid. The error names the position and what is expected there.
         StatementNotSupported: the statement is valid in OrientDB, but Quiesce does not support it.
     """
-    if len(text) > STATEMENT_CHARACTERS:
+    if len(text) > MAX_STATEMENT_CHARACTERS:
         raise InvalidStatement(
-            line=1, column=1, found=f"{len(text)} characters", expected=f"{STATEMENT_CHARACTERS} at most"
+            line=1, column=1, found=f"{len(text)} characters", expected=f"{MAX_STATEMENT_CHARACTERS} at most"
         )
     parameters = parameters or Parameters()
     try:
-        tree = _tree(text) if len(text) <= _KEPT_CHARACTERS else parser().parse(text)
-        statement: Statement = build_syntax(tree, SyntaxBuilder(parameters))
+        tree = _parse_with_cache(text) if len(text) <= _MAX_CACHED_CHARACTERS else get_parser().parse(text)
+        statement: Statement = build_syntax_tree(tree, SyntaxBuilder(parameters))
     except UnexpectedInput as error:
-        raise _explained(error, text, line, column) from None
+        raise _translate_syntax_error(error, text, line, column) from None
     except RecursionError:
         raise InvalidStatement(
             line=1, column=1, found="an expression", expected="one that is nested less deeply"
         ) from None
-    parameters.check_used()
+    parameters.check_all_used()
     return statement
 
 
-def incomplete(text: str) -> bool:
+def is_incomplete_statement(text: str) -> bool:
     """Return whether the text is the beginning of a statement: it has no error, but it ends too early."""
     try:
-        parser().parse(text)
+        get_parser().parse(text)
     except UnexpectedInput as error:
         if isinstance(error, UnexpectedToken) and error.token.type == "$END":
             return bool(_COMMENT.sub("", text))
@@ -157,69 +157,75 @@ def incomplete(text: str) -> bool:
     return False
 
 
-def _explained(error: UnexpectedInput, text: str, first_line: int, first_column: int) -> QuiesceError:
-    unsupported = _unsupported(text)
+def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, first_column: int) -> QuiesceError:
+    unsupported = _detect_unsupported_statement(text)
     if unsupported is not None:
         return unsupported
     if isinstance(error, UnexpectedToken):
         token: Token = error.token
         # The token can be the whole rest of the line. Report only its first word.
-        found = "the end" if token.type == "$END" else _first_word(str(token))
+        unexpected = "the end" if token.type == "$END" else _extract_first_word(str(token))
         allowed = error.accepts or error.expected
-        line, column = (error.line, error.column) if token.type != "$END" else _end(text)
+        line, column = (error.line, error.column) if token.type != "$END" else _find_end_position(text)
     elif isinstance(error, UnexpectedCharacters):
-        found, allowed = text[error.pos_in_stream or 0 :][:1], error.allowed or set()
+        unexpected, allowed = text[error.pos_in_stream or 0 :][:1], error.allowed or set()
         line, column = error.line, error.column
     else:
-        found, allowed = "the end", set(error.expected) if isinstance(error, UnexpectedEOF) else set()
-        line, column = _end(text)
-    if found.upper() in _CLAUSES:
-        return StatementNotSupported(what=found.upper(), instead="")
+        unexpected, allowed = "the end", set(error.expected) if isinstance(error, UnexpectedEOF) else set()
+        line, column = _find_end_position(text)
+    if unexpected.upper() in _UNSUPPORTED_CLAUSES:
+        return StatementNotSupported(what=unexpected.upper(), instead="")
     if line == 1:
         column += first_column - 1
     line += first_line - 1
-    return InvalidStatement(line=line, column=column, found=found, expected=_choices(allowed))
+    return InvalidStatement(line=line, column=column, found=unexpected, expected=_format_expected_tokens(allowed))
 
 
-def _unsupported(text: str) -> StatementNotSupported | None:
+def _detect_unsupported_statement(text: str) -> StatementNotSupported | None:
     words = _COMMENT.sub(" ", text).upper().split()[:2]
     for name in (" ".join(words), words[0] if words else ""):
-        if name in _OTHERS:
-            instead = _OTHERS[name]
-            return StatementNotSupported(what=name, instead=f": {instead}" if instead else "")
+        if name in _UNSUPPORTED_STATEMENTS:
+            alternative = _UNSUPPORTED_STATEMENTS[name]
+            return StatementNotSupported(what=name, instead=f": {alternative}" if alternative else "")
     return None
 
 
-def _first_word(text: str) -> str:
-    found = _WORD.search(text)
-    return found[0] if found else text
+def _extract_first_word(text: str) -> str:
+    match = _WORD.search(text)
+    return match[0] if match else text
 
 
-def _end(text: str) -> tuple[int, int]:
+def _find_end_position(text: str) -> tuple[int, int]:
     lines = text.split("\n")
     return len(lines), len(lines[-1]) + 1
 
 
-def _choices(allowed: set[str]) -> str:
+def _format_expected_tokens(allowed: set[str]) -> str:
     """Return the allowed tokens in words. Keywords come last."""
-    signs = [meaning for name, meaning in (_MEANINGS | _SIGNS).items() if name in allowed and meaning]
-    words = sorted(
-        name for name in allowed if name not in _MEANINGS and name not in _SIGNS and not name.startswith("_")
+    descriptions = [
+        description
+        for name, description in (_TOKEN_DESCRIPTIONS | _PUNCTUATION).items()
+        if name in allowed and description
+    ]
+    keywords = sorted(
+        name
+        for name in allowed
+        if name not in _TOKEN_DESCRIPTIONS and name not in _PUNCTUATION and not name.startswith("_")
     )
-    choices = [*signs, *words]
+    choices = [*descriptions, *keywords]
     if not choices:
         return "something else"
     return choices[0] if len(choices) == 1 else f"{', '.join(choices[:-1])} or {choices[-1]}"
 
 
 # First words of statements. A line that begins with one of them can end the statement above it.
-STARTS = frozenset(
+STATEMENT_KEYWORDS = frozenset(
     ("ALTER", "BACKUP", "BROWSE", "CHECK", "CLASSES", "CLUSTERS", "CONNECT", "CREATE", "DATABASES", "DELETE",
      "DISCONNECT", "DISPLAY", "DROP", "EXIT", "EXPLAIN", "EXPORT", "GET", "HELP", "IMPORT", "INDEXES", "INFO", "INSERT",
      "LIST", "LOAD", "QUIT", "RESTORE", "SELECT", "TRAVERSE", "MATCH", "TRUNCATE", "UPDATE", "USE")
 )  # fmt: skip
 _QUOTED = r"'(?:[^'\\]|\\.)*'?|\"(?:[^\"\\]|\\.)*\"?|`[^`]*`?"
-_PIECE = re.compile(
+_SCRIPT_TOKEN = re.compile(
     rf"(?P<quoted>{_QUOTED})|(?P<comment>/\*.*?(?:\*/|\Z)|--[^\n]*|(?:(?<=\n)|\A)[ \t]*(?:#(?!-?\d+:)|//)[^\n]*)"
     r"|(?P<end>;)|(?P<line>\n)|(?P<text>[^'\"`/;\n#-]+|.)",
     re.DOTALL,
@@ -229,11 +235,11 @@ _HOST = re.compile(r"\s*(?:CONNECT|CREATE\s+DATABASE|DROP\s+DATABASE)\s+remote:[
 _HOSTS = re.compile(r"[^\s/;]+(?:;[^\s/;]+)*/")
 _FIRST_WORD = re.compile(r"\s*([A-Za-z]+)")
 # Number of characters after a line end that are searched for the first word of the next statement.
-_AHEAD = 1_000
+_LOOKAHEAD_CHARACTERS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ScriptStatement:
     """A statement of a script, with the line and column of its beginning, from 1."""
 
     text: str
@@ -241,7 +247,7 @@ class Piece:
     column: int = 1
 
 
-def statements(script: str) -> Iterator[Piece]:
+def split_script(script: str) -> Iterator[ScriptStatement]:
     """Yield the statements of a script.
 
     A semicolon ends a statement. As in OrientDB's console, the end of a line also ends it, if the statement is complete
@@ -250,36 +256,37 @@ def statements(script: str) -> Iterator[Piece]:
     """
     text: list[str] = []
     line, column = 1, 1
-    for piece in _PIECE.finditer(script):
-        if piece["end"] is not None and _HOST.fullmatch("".join(text)) and _HOSTS.match(script, piece.end()):
-            text.append(piece[0])
-        elif piece["end"] is not None or (
-            piece["line"] is not None and _ends("".join(text), script[piece.end() : piece.end() + _AHEAD])
+    for token in _SCRIPT_TOKEN.finditer(script):
+        if token["end"] is not None and _HOST.fullmatch("".join(text)) and _HOSTS.match(script, token.end()):
+            text.append(token[0])
+        elif token["end"] is not None or (
+            token["line"] is not None
+            and _ends_at_line_break("".join(text), script[token.end() : token.end() + _LOOKAHEAD_CHARACTERS])
         ):
-            yield from _piece("".join(text), line, column)
-            line, column = _behind("".join(text) + piece[0], line, column)
+            yield from _trim_statement("".join(text), line, column)
+            line, column = _advance_position("".join(text) + token[0], line, column)
             text = []
-        elif piece["comment"] is not None:
+        elif token["comment"] is not None:
             # Replace the comment with spaces, so that positions in the text stay correct.
-            text.append(re.sub(r"[^\n]", " ", piece[0]))
+            text.append(re.sub(r"[^\n]", " ", token[0]))
         else:
-            text.append(piece[0])
-    yield from _piece("".join(text), line, column)
+            text.append(token[0])
+    yield from _trim_statement("".join(text), line, column)
 
 
-def _ends(text: str, rest: str) -> bool:
+def _ends_at_line_break(text: str, rest: str) -> bool:
     if not text.strip():
         return False
     word = _FIRST_WORD.match(rest)
-    return word is not None and word[1].upper() in STARTS and not incomplete(text)
+    return word is not None and word[1].upper() in STATEMENT_KEYWORDS and not is_incomplete_statement(text)
 
 
-def _behind(text: str, line: int, column: int) -> tuple[int, int]:
+def _advance_position(text: str, line: int, column: int) -> tuple[int, int]:
     """Return the line and column after a text that begins at the given line and column."""
     lines = text.count("\n")
     return line + lines, len(text) - text.rfind("\n") if lines else column + len(text)
 
 
-def _piece(text: str, line: int, column: int) -> Iterator[Piece]:
+def _trim_statement(text: str, line: int, column: int) -> Iterator[ScriptStatement]:
     if text.strip():
-        yield Piece(text.strip(), *_behind(text[: len(text) - len(text.lstrip())], line, column))
+        yield ScriptStatement(text.strip(), *_advance_position(text[: len(text) - len(text.lstrip())], line, column))

@@ -11,16 +11,17 @@ from typing import Any, TypeAlias
 from quiesce.indexing import check_usable
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.formatting import format_expression, format_projection
 from quiesce.sql.functions import has_aggregate
 from quiesce.sql.syntax import (
     And,
-    Call,
     ClassTarget,
     ClusterTarget,
     Comparator,
     Comparison,
     Expression,
     Field,
+    FunctionCall,
     IndexTarget,
     ListLiteral,
     Literal,
@@ -31,15 +32,14 @@ from quiesce.sql.syntax import (
     Target,
     TraverseTarget,
 )
-from quiesce.sql.syntax_text import expression_text, projection_text
-from quiesce.text import amount
-from quiesce.unicode import lower_case
+from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 
 # Maximum number of index keys for one query. With more keys, a scan is faster.
-KEYS = 1_000
+MAX_INDEX_KEYS = 1_000
 # Maximum number of rows that ORDER BY, GROUP BY, DISTINCT or a subquery keeps in memory.
-SORT_ROWS = 100_000
+MAX_SORT_ROWS = 100_000
 _INTEGERS = frozenset(("BYTE", "SHORT", "INTEGER", "LONG"))
 
 
@@ -67,17 +67,17 @@ class ReadRecords:
 
 
 @dataclass(frozen=True, slots=True)
-class LookUp:
+class IndexLookup:
     """Records by the keys of an index. Records outside `clusters` are skipped.
 
-    `otherwise` is the scan to use if a key has too many records.
+    `fallback_scan` is the scan to use if a key has too many records.
     """
 
     index: str
     keys: tuple[tuple[Any, ...], ...]
     clusters: frozenset[int]
     condition: str
-    otherwise: ScanClass
+    fallback_scan: ScanClass
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +115,16 @@ class EmptyRow:
     """One row without fields."""
 
 
-Source: TypeAlias = (
-    ScanClass | ScanCluster | ReadRecords | LookUp | ReadIndex | CountRecords | SubqueryRows | FollowLinks | EmptyRow
+RowSource: TypeAlias = (
+    ScanClass
+    | ScanCluster
+    | ReadRecords
+    | IndexLookup
+    | ReadIndex
+    | CountRecords
+    | SubqueryRows
+    | FollowLinks
+    | EmptyRow
 )
 
 
@@ -125,20 +133,26 @@ class QueryPlan:
     """A query, and the source of its rows."""
 
     select: Select
-    source: Source
+    source: RowSource
 
     @property
-    def aggregates(self) -> bool:
+    def is_aggregating(self) -> bool:
         """Whether the query computes aggregates or groups."""
-        return bool(self.select.group_by) or any(has_aggregate(one.expression) for one in self.select.projections)
+        return bool(self.select.group_by) or any(
+            has_aggregate(projection.expression) for projection in self.select.projections
+        )
 
     @property
-    def expands(self) -> Expression | None:
+    def expand_argument(self) -> Expression | None:
         """The argument of `SELECT expand(...)`, or None for other queries."""
         if len(self.select.projections) == 1:
-            only = self.select.projections[0].expression
-            if isinstance(only, Call) and lower_case(only.name) == "expand" and len(only.arguments) == 1:
-                return only.arguments[0]
+            expression = self.select.projections[0].expression
+            if (
+                isinstance(expression, FunctionCall)
+                and to_lower_case(expression.name) == "expand"
+                and len(expression.arguments) == 1
+            ):
+                return expression.arguments[0]
         return None
 
 
@@ -151,27 +165,27 @@ def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
     """
     if select.target is None:
         return QueryPlan(select, EmptyRow())
-    counted = _counted(select, catalog)
-    return QueryPlan(select, counted or _source(select.target, select.where, catalog))
+    count_source = _plan_count(select, catalog)
+    return QueryPlan(select, count_source or _choose_source(select.target, select.where, catalog))
 
 
 def plan_target(target: Target, where: Expression | None, catalog: Catalog) -> QueryPlan:
     """Return a plan that finds the records for a change."""
-    return QueryPlan(Select(target=target, where=where), _source(target, where, catalog))
+    return QueryPlan(Select(target=target, where=where), _choose_source(target, where, catalog))
 
 
-def _source(target: Target, where: Expression | None, catalog: Catalog) -> Source:
+def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -> RowSource:
     match target:
         case ClassTarget(name):
-            name = catalog.definition(name).name
-            return _by_id(name, where, catalog) or _by_index(name, where, catalog) or ScanClass(name)
+            name = catalog.get_class(name).name
+            return _plan_rid_lookup(name, where, catalog) or _plan_index_lookup(name, where, catalog) or ScanClass(name)
         case ClusterTarget(name):
-            cluster = catalog.cluster(name)
+            cluster = catalog.get_cluster(name)
             return ScanCluster(cluster.id, cluster.name)
         case RecordTarget(ids):
             return ReadRecords(ids)
         case IndexTarget(name):
-            index = catalog.index(name)
+            index = catalog.get_index(name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):
@@ -180,34 +194,38 @@ def _source(target: Target, where: Expression | None, catalog: Catalog) -> Sourc
             return FollowLinks(plan_target(start, None, catalog), target)
 
 
-def _counted(select: Select, catalog: Catalog) -> CountRecords | None:
+def _plan_count(select: Select, catalog: Catalog) -> CountRecords | None:
     if select.where is not None or select.group_by or len(select.projections) != 1:
         return None
-    only = select.projections[0].expression
-    if not isinstance(only, Call) or lower_case(only.name) != "count" or only.arguments != (Star(),):
+    expression = select.projections[0].expression
+    if (
+        not isinstance(expression, FunctionCall)
+        or to_lower_case(expression.name) != "count"
+        or expression.arguments != (Star(),)
+    ):
         return None
-    column = select.projections[0].alias or expression_text(only)
+    column = select.projections[0].alias or format_expression(expression)
     match select.target:
         case ClassTarget(name):
-            return CountRecords(tuple(catalog.class_clusters(catalog.definition(name).name)), column)
+            return CountRecords(tuple(catalog.list_cluster_ids(catalog.get_class(name).name)), column)
         case ClusterTarget(name):
-            return CountRecords((catalog.cluster(name).id,), column)
+            return CountRecords((catalog.get_cluster(name).id,), column)
     return None
 
 
 # --- index keys from conditions
 
 
-def conjuncts(condition: Expression | None) -> list[Expression]:
+def split_conjuncts(condition: Expression | None) -> list[Expression]:
     """Return the conditions that are combined with AND."""
     if condition is None:
         return []
     if isinstance(condition, And):
-        return [part for operand in condition.operands for part in conjuncts(operand)]
+        return [part for operand in condition.operands for part in split_conjuncts(operand)]
     return [condition]
 
 
-def _constants(expression: Expression) -> list[Any] | None:
+def _extract_constants(expression: Expression) -> list[Any] | None:
     """Return the values of a literal or of a list of literals. Return None if the expression depends on the row."""
     if isinstance(expression, Literal):
         return [expression.value]
@@ -217,7 +235,7 @@ def _constants(expression: Expression) -> list[Any] | None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Wanted:
+class _KeyPredicate:
     """A condition that gives the possible values of a field, or an item or key that the field must contain."""
 
     field: str
@@ -236,75 +254,82 @@ _INDEXED_BY = {
 }
 
 
-def _wanted(where: Expression | None) -> list[_Wanted]:
-    found = []
-    for condition in conjuncts(where):
+def _extract_key_predicates(where: Expression | None) -> list[_KeyPredicate]:
+    predicates = []
+    for condition in split_conjuncts(where):
         if not isinstance(condition, Comparison) or condition.operator not in _INDEXED_BY:
             continue
         left, right = condition.left, condition.right
         if condition.operator is Comparator.EQUAL and isinstance(left, Literal):
             left, right = right, left
-        values = _constants(right)
+        values = _extract_constants(right)
         single = condition.operator is not Comparator.IN
         if isinstance(left, Field) and values is not None and isinstance(right, Literal) is single:
-            found.append(_Wanted(left.name, _INDEXED_BY[condition.operator], values, condition))
-    return found
+            predicates.append(_KeyPredicate(left.name, _INDEXED_BY[condition.operator], values, condition))
+    return predicates
 
 
-def _by_id(class_name: str, where: Expression | None, catalog: Catalog) -> ReadRecords | None:
-    for wanted in _wanted(where):
-        if wanted.field == "@rid" and wanted.by == IndexField.BY_VALUE:
-            ids = [value for value in wanted.values if isinstance(value, RID)]
-            if len(ids) == len(wanted.values):
-                return ReadRecords(tuple(dict.fromkeys(ids)), frozenset(catalog.class_clusters(class_name)))
+def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> ReadRecords | None:
+    for predicate in _extract_key_predicates(where):
+        if predicate.field == "@rid" and predicate.by == IndexField.BY_VALUE:
+            ids = [value for value in predicate.values if isinstance(value, RID)]
+            if len(ids) == len(predicate.values):
+                return ReadRecords(tuple(dict.fromkeys(ids)), frozenset(catalog.list_cluster_ids(class_name)))
     return None
 
 
-def _by_index(class_name: str, where: Expression | None, catalog: Catalog) -> LookUp | None:
+def _plan_index_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> IndexLookup | None:
     """Return a lookup in the best index for the condition: unique indexes first, then those with more fields."""
-    wanted = _wanted(where)
-    if not wanted:
+    predicates = _extract_key_predicates(where)
+    if not predicates:
         return None
-    lineage = {lower_case(definition.name) for definition in catalog.lineage(class_name)}
-    best: tuple[tuple[bool, int], LookUp] | None = None
+    lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
+    best: tuple[tuple[bool, int], IndexLookup] | None = None
     for index in catalog.database.indexes:
-        if not index.maintained or lower_case(index.class_name) not in lineage:
+        if not index.maintained or to_lower_case(index.class_name) not in lineage:
             continue
-        found = _keys(index, wanted, class_name, catalog)
-        if found is None:
+        index_keys = _build_index_keys(index, predicates, class_name, catalog)
+        if index_keys is None:
             continue
-        keys, condition = found
+        keys, condition = index_keys
         rank = index.type.upper().startswith("UNIQUE"), len(index.fields)
         if best is None or rank > best[0]:
-            clusters = frozenset(catalog.class_clusters(class_name))
-            best = rank, LookUp(index.name, keys, clusters, condition, ScanClass(class_name))
+            clusters = frozenset(catalog.list_cluster_ids(class_name))
+            best = rank, IndexLookup(index.name, keys, clusters, condition, ScanClass(class_name))
     return None if best is None else best[1]
 
 
-def _keys(
-    index: IndexDefinition, wanted: Sequence[_Wanted], class_name: str, catalog: Catalog
+def _build_index_keys(
+    index: IndexDefinition, predicates: Sequence[_KeyPredicate], class_name: str, catalog: Catalog
 ) -> tuple[tuple[tuple[Any, ...], ...], str] | None:
-    chosen: list[_Wanted] = []
-    for part in index.fields:
-        found = next((one for one in wanted if one.field == part.name and one.by == part.by), None)
-        if found is None or not all(_fits(part, value) for value in found.values):
+    used_predicates: list[_KeyPredicate] = []
+    for index_field in index.fields:
+        field_predicate = next(
+            (
+                predicate
+                for predicate in predicates
+                if predicate.field == index_field.name and predicate.by == index_field.by
+            ),
+            None,
+        )
+        if field_predicate is None or not all(_has_key_type(index_field, value) for value in field_predicate.values):
             return None
         # A case-sensitive index would miss records, because this property ignores case.
-        if catalog.ignores_case(class_name, part.name) and part.collate != "ci":
+        if catalog.ignores_case(class_name, index_field.name) and index_field.collate != "ci":
             return None
-        chosen.append(found)
-    if math.prod(len(one.values) for one in chosen) > KEYS:
+        used_predicates.append(field_predicate)
+    if math.prod(len(predicate.values) for predicate in used_predicates) > MAX_INDEX_KEYS:
         return None
-    keys = tuple(dict.fromkeys(product(*(one.values for one in chosen))))
-    return keys, " AND ".join(expression_text(one.condition) for one in chosen)
+    keys = tuple(dict.fromkeys(product(*(predicate.values for predicate in used_predicates))))
+    return keys, " AND ".join(format_expression(predicate.condition) for predicate in used_predicates)
 
 
-def _fits(part: IndexField, value: Any) -> bool:
+def _has_key_type(index_field: IndexField, value: Any) -> bool:
     """Return whether a key finds every value that the condition treats as equal.
 
     That needs equal types on both sides.
     """
-    match part.key_type:
+    match index_field.key_type:
         case "STRING":
             return isinstance(value, str)
         case "LINK":
@@ -320,27 +345,30 @@ def _fits(part: IndexField, value: Any) -> bool:
 # --- EXPLAIN
 
 
-def explain_plan(found: QueryPlan, *, sort_rows: int) -> list[str]:
+def explain_plan(plan: QueryPlan, *, sort_rows: int) -> list[str]:
     """Return the lines that EXPLAIN prints, in OrientDB's wording."""
-    select = found.select
-    lines = _source_lines(found.source)
-    if isinstance(found.source, CountRecords):
+    select = plan.select
+    lines = _explain_source(plan.source)
+    if isinstance(plan.source, CountRecords):
         return lines
     if select.where is not None:
-        lines += ["+ FILTER ITEMS BY", f"  {expression_text(select.where)}"]
-    if found.aggregates:
-        columns = ", ".join(map(projection_text, select.projections))
+        lines += ["+ FILTER ITEMS BY", f"  {format_expression(select.where)}"]
+    if plan.is_aggregating:
+        columns = ", ".join(map(format_projection, select.projections))
         lines += ["+ CALCULATE AGGREGATE PROJECTIONS", f"  {columns}"]
         if select.group_by:
-            lines.append(f"  GROUP BY {', '.join(map(expression_text, select.group_by))}")
+            lines.append(f"  GROUP BY {', '.join(map(format_expression, select.group_by))}")
     elif select.projections:
-        lines += ["+ CALCULATE PROJECTIONS", f"  {', '.join(map(projection_text, select.projections))}"]
+        lines += ["+ CALCULATE PROJECTIONS", f"  {', '.join(map(format_projection, select.projections))}"]
     if select.distinct:
         lines.append("+ DISTINCT")
     if select.order_by:
-        items = (expression_text(one.expression) + (" DESC" if one.descending else "") for one in select.order_by)
-        kept = sort_rows if select.limit is None else min(sort_rows, select.skip + select.limit)
-        lines += [f"+ ORDER BY {', '.join(items)}", f"  (keeps at most {amount(kept, 'rows')})"]
+        items = (
+            format_expression(ordering.expression) + (" DESC" if ordering.descending else "")
+            for ordering in select.order_by
+        )
+        max_rows = sort_rows if select.limit is None else min(sort_rows, select.skip + select.limit)
+        lines += [f"+ ORDER BY {', '.join(items)}", f"  (keeps at most {format_amount(max_rows, 'rows')})"]
     if select.skip:
         lines.append(f"+ SKIP {select.skip}")
     if select.limit is not None:
@@ -348,24 +376,27 @@ def explain_plan(found: QueryPlan, *, sort_rows: int) -> list[str]:
     return lines
 
 
-def _source_lines(source: Source) -> list[str]:
+def _explain_source(source: RowSource) -> list[str]:
     match source:
         case ScanClass(name):
             return [f"+ FETCH FROM CLASS {name}"]
-        case ScanCluster(number, name):
-            return [f"+ FETCH FROM CLUSTER {number} ({name})"]
+        case ScanCluster(cluster_id, name):
+            return [f"+ FETCH FROM CLUSTER {cluster_id} ({name})"]
         case ReadRecords(ids):
             return [f"+ FETCH FROM RIDs ({len(ids)})"]
-        case LookUp(index, keys, _, condition, _):
-            return [f"+ FETCH FROM INDEX {index}", f"  {condition} ({amount(len(keys), 'keys')})"]
+        case IndexLookup(index, keys, _, condition, _):
+            return [f"+ FETCH FROM INDEX {index}", f"  {condition} ({format_amount(len(keys), 'keys')})"]
         case ReadIndex(index):
             return [f"+ FETCH FROM INDEX {index} (all entries)"]
         case CountRecords(clusters):
-            return [f"+ CALCULATE CLASS SIZE (of {amount(len(clusters), 'clusters')}, without reading records)"]
-        case SubqueryRows(inner):
-            return ["+ FETCH FROM SUBQUERY", *(f"  {line}" for line in explain_plan(inner, sort_rows=SORT_ROWS))]
+            return [f"+ CALCULATE CLASS SIZE (of {format_amount(len(clusters), 'clusters')}, without reading records)"]
+        case SubqueryRows(subquery_plan):
+            return [
+                "+ FETCH FROM SUBQUERY",
+                *(f"  {line}" for line in explain_plan(subquery_plan, sort_rows=MAX_SORT_ROWS)),
+            ]
         case FollowLinks(start, target):
-            steps = ", ".join(map(expression_text, target.steps))
-            return [*_source_lines(start.source), f"+ TRAVERSE {steps}, breadth first"]
+            steps = ", ".join(map(format_expression, target.steps))
+            return [*_explain_source(start.source), f"+ TRAVERSE {steps}, breadth first"]
         case EmptyRow():
             return ["+ EMPTY ROW"]

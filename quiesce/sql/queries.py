@@ -10,47 +10,47 @@ from typing import Any, TypeAlias, TypeVar
 
 from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Long, Record
-from quiesce.sql.evaluation import Compute, Context, compile_condition, compile_expression
-from quiesce.sql.functions import AggregateSplit, group_rows, hashable
-from quiesce.sql.linked_records import Links
+from quiesce.sql.database_access import DatabaseView, decode_index_key
+from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
+from quiesce.sql.formatting import get_column_name
+from quiesce.sql.functions import AggregateExtractor, group_rows, to_hashable
+from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.planner import (
-    SORT_ROWS,
+    MAX_SORT_ROWS,
     CountRecords,
     EmptyRow,
     FollowLinks,
-    LookUp,
+    IndexLookup,
     QueryPlan,
     ReadIndex,
     ReadRecords,
+    RowSource,
     ScanClass,
     ScanCluster,
-    Source,
     SubqueryRows,
     plan_query,
 )
-from quiesce.sql.reading import DatabaseView, key_value
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
-    Call,
     Expression,
     Field,
+    FunctionCall,
     Literal,
     Projection,
     Select,
     Star,
     Subquery,
     TraverseTarget,
-    replace_parts,
-    subqueries,
-    walk,
+    find_subqueries,
+    replace_subexpressions,
+    walk_expression,
 )
-from quiesce.sql.syntax_text import column_name
-from quiesce.sql.values import is_collection, items_of, order_key
-from quiesce.unicode import lower_case
+from quiesce.sql.values import is_collection, list_items, make_sort_key
+from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
 # A row of the result, and its sort keys.
-Arranged: TypeAlias = tuple[Row, list[Any]]
+KeyedRow: TypeAlias = tuple[Row, list[Any]]
 CHUNK_ROWS = 250
 CHUNK_BYTES = 1 << 20
 
@@ -59,23 +59,23 @@ CHUNK_BYTES = 1 << 20
 class MemoryLimits:
     """Limits for the rows, and for the bytes of records, that a statement may keep in memory."""
 
-    rows: int = SORT_ROWS
+    rows: int = MAX_SORT_ROWS
     body_bytes: int = 256 << 20
 
-    def check(self, count: int, size: int = 0) -> None:
+    def check(self, row_count: int, size_bytes: int = 0) -> None:
         """Check the number and the size of the rows in memory.
 
         Raises:
             StatementTooLarge: a limit is exceeded.
         """
-        if count > self.rows:
+        if row_count > self.rows:
             raise StatementTooLarge(
                 limit=f"{self.rows:,}",
                 unit="rows",
                 purpose="ordering, grouping or comparing them",
                 remedy="add a LIMIT or a narrower WHERE",
             )
-        if size > self.body_bytes:
+        if size_bytes > self.body_bytes:
             raise StatementTooLarge(
                 limit=self.body_bytes >> 20,
                 unit="MiB of records",
@@ -84,107 +84,110 @@ class MemoryLimits:
             )
 
 
-def chunks(rows: Iterable[Item]) -> Iterator[list[Item]]:
+def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
     """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES."""
     batch: list[Item] = []
-    size = 0
+    size_bytes = 0
     for row in rows:
         batch.append(row)
-        size += getattr(row, "size", 0)
-        if len(batch) >= CHUNK_ROWS or size >= CHUNK_BYTES:
+        size_bytes += getattr(row, "size", 0)
+        if len(batch) >= CHUNK_ROWS or size_bytes >= CHUNK_BYTES:
             yield batch
-            batch, size = [], 0
+            batch, size_bytes = [], 0
     if batch:
         yield batch
 
 
-def compile_projections(projections: Sequence[Projection], context: Context) -> Callable[[Row], Row]:
+def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[Row], Row]:
     """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
     if not projections:
         return lambda row: row
     columns = [
         (None, None)
-        if isinstance(one.expression, Star)
-        else (column_name(one), compile_expression(one.expression, context))
-        for one in projections
+        if isinstance(projection.expression, Star)
+        else (get_column_name(projection), compile_expression(projection.expression, context))
+        for projection in projections
     ]
 
-    def project(row: Row) -> Row:
+    def project_row(row: Row) -> Row:
         values: dict[str, Any] = {}
-        for name, compute in columns:
-            if name is None or compute is None:
+        for name, evaluate in columns:
+            if name is None or evaluate is None:
                 values.update(row.items())
             else:
-                values[name] = compute(row)
+                values[name] = evaluate(row)
         return ComputedRow(values, row.size)
 
-    return project
+    return project_row
 
 
-def arrange_rows(rows: Iterator[Arranged], select: Select, bounds: MemoryLimits) -> Iterator[Row]:
+def sort_and_limit_rows(rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits) -> Iterator[Row]:
     """Yield the rows of the result after DISTINCT, ORDER BY, SKIP and LIMIT."""
     if select.distinct:
-        rows = _distinct(rows, bounds)
+        rows = _deduplicate_rows(rows, limits)
     if select.order_by:
-        rows = iter(_sorted(rows, select, bounds))
+        rows = iter(_collect_sorted_rows(rows, select, limits))
     end = None if select.limit is None else select.skip + select.limit
     return (row for row, _ in islice(rows, select.skip, end))
 
 
-def _distinct(rows: Iterator[Arranged], bounds: MemoryLimits) -> Iterator[Arranged]:
-    seen: set[Any] = set()
-    size = 0
+def _deduplicate_rows(rows: Iterator[KeyedRow], limits: MemoryLimits) -> Iterator[KeyedRow]:
+    distinct_keys: set[Any] = set()
+    size_bytes = 0
     for row, keys in rows:
-        key = row.rid if isinstance(row, RecordRow) else hashable(dict(row.items()))
-        if key not in seen:
-            seen.add(key)
-            size += row.size
-            bounds.check(len(seen), size)
+        key = row.rid if isinstance(row, RecordRow) else to_hashable(dict(row.items()))
+        if key not in distinct_keys:
+            distinct_keys.add(key)
+            size_bytes += row.size
+            limits.check(len(distinct_keys), size_bytes)
             yield row, keys
 
 
-def _sorted(rows: Iterator[Arranged], select: Select, bounds: MemoryLimits) -> list[Arranged]:
+def _collect_sorted_rows(rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits) -> list[KeyedRow]:
     """Return the rows in order. With a limit, rows beyond SKIP + LIMIT are dropped early to save memory."""
-    kept: list[Arranged] = []
-    maximum = None if select.limit is None else select.skip + select.limit
-    size = 0
+    buffered_rows: list[KeyedRow] = []
+    max_rows = None if select.limit is None else select.skip + select.limit
+    size_bytes = 0
     for row, keys in rows:
-        kept.append((row, keys))
-        size += row.size
-        if maximum is not None and len(kept) >= 2 * maximum + 1_000:
-            kept = _ordered(kept, select)[:maximum]
-            size = sum(one.size for one, _ in kept)
-        bounds.check(len(kept), size)
-    return _ordered(kept, select)
+        buffered_rows.append((row, keys))
+        size_bytes += row.size
+        if max_rows is not None and len(buffered_rows) >= 2 * max_rows + 1_000:
+            buffered_rows = _sort_by_keys(buffered_rows, select)[:max_rows]
+            size_bytes = sum(buffered_row.size for buffered_row, _ in buffered_rows)
+        limits.check(len(buffered_rows), size_bytes)
+    return _sort_by_keys(buffered_rows, select)
 
 
-def _ordered(rows: list[Arranged], select: Select) -> list[Arranged]:
+def _sort_by_keys(rows: list[KeyedRow], select: Select) -> list[KeyedRow]:
     # Sort by the last key first. The sort is stable, so rows with an equal key keep the order of the later keys.
-    for place in reversed(range(len(select.order_by))):
-        one = itemgetter(place)
-        rows.sort(key=lambda pair, one=one: one(pair[1]), reverse=select.order_by[place].descending)  # type: ignore[misc]
+    for index in reversed(range(len(select.order_by))):
+        get_key = itemgetter(index)
+        rows.sort(key=lambda pair, get_key=get_key: get_key(pair[1]), reverse=select.order_by[index].descending)  # type: ignore[misc]
     return rows
 
 
 Batches: TypeAlias = Iterator[list[Row]]
-_GET = 1_000
+_GET_BATCH_SIZE = 1_000
 
 
-class Queries:
+class QueryExecutor:
     """Executes the queries of one statement, all on one view."""
 
-    def __init__(self, view: DatabaseView, bounds: MemoryLimits | None = None) -> None:
+    def __init__(self, view: DatabaseView, limits: MemoryLimits | None = None) -> None:
         self._view = view
         self._catalog = view.catalog
-        self._bounds = bounds or MemoryLimits()
-        self.links = Links(view.get)
+        self._limits = limits or MemoryLimits()
+        self.links = LinkCache(view.get)
 
-    def context(self, node: Any) -> Context:
+    def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
-        answers = {select: self._kept(self.rows(plan_query(select, self._catalog))) for select in subqueries(node)}
-        return Context(self.links, self._catalog, answers)
+        subquery_rows = {
+            select: self._materialize_rows(self.execute_plan(plan_query(select, self._catalog)))
+            for select in find_subqueries(node)
+        }
+        return EvaluationContext(self.links, self._catalog, subquery_rows)
 
-    def select(self, select: Select) -> Iterator[Row]:
+    def execute_select(self, select: Select) -> Iterator[Row]:
         """Yield the rows of a query.
 
         Raises:
@@ -192,134 +195,140 @@ class Queries:
             StatementNotSupported, UnfitValue: a function is unknown, or a value cannot be computed.
             StatementTooLarge: the query would keep too many rows in memory.
         """
-        return self.rows(plan_query(select, self._catalog))
+        return self.execute_plan(plan_query(select, self._catalog))
 
-    def rows(self, found: QueryPlan) -> Iterator[Row]:
+    def execute_plan(self, plan: QueryPlan) -> Iterator[Row]:
         """Yield the rows of a planned query."""
-        select = found.select
+        select = plan.select
         if select.limit == 0:
             return iter(())
-        if isinstance(found.source, CountRecords):
-            count = self._catalog.records(list(found.source.clusters))
-            return arrange_rows(
-                iter([(ComputedRow({found.source.column: Long(count)}), [])]),
+        if isinstance(plan.source, CountRecords):
+            count = self._catalog.count_records(list(plan.source.clusters))
+            return sort_and_limit_rows(
+                iter([(ComputedRow({plan.source.column: Long(count)}), [])]),
                 replace(select, order_by=()),
-                self._bounds,
+                self._limits,
             )
-        context = self.context(_expressions(select))
-        rows = self.batches(found, context)
-        if found.expands is not None:
-            rows = self._expanded(rows, found.expands, context)
+        context = self.build_context(_list_expressions(select))
+        rows = self.read_matching_batches(plan, context)
+        if plan.expand_argument is not None:
+            rows = self._expand_rows(rows, plan.expand_argument, context)
             select = replace(select, projections=())
-        arrange = self._grouped if found.aggregates else self._projected
-        return arrange_rows(arrange(rows, select, context), select, self._bounds)
+        compute_results = self._aggregate_rows if plan.is_aggregating else self._project_rows
+        return sort_and_limit_rows(compute_results(rows, select, context), select, self._limits)
 
-    def batches(self, found: QueryPlan, context: Context) -> Batches:
+    def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
-        if found.select.where is None:
-            yield from self._source(found)
+        if plan.select.where is None:
+            yield from self._read_source(plan)
             return
-        fits = compile_condition(found.select.where, context)
-        for batch in self._source(found):
-            yield [row for row, fit in self.links.each([batch], fits) if fit]
+        predicate = compile_condition(plan.select.where, context)
+        for batch in self._read_source(plan):
+            yield [row for row, matches in self.links.compute_for_each([batch], predicate) if matches]
 
     # --- sources
 
-    def _source(self, found: QueryPlan) -> Batches:
-        source: Source = found.source
+    def _read_source(self, plan: QueryPlan) -> Batches:
+        source: RowSource = plan.source
         match source:
             case ScanClass(name):
-                yield from self._elements(self._view.scan(class_name=name, limit=_enough(found)))
-            case ScanCluster(number, _):
-                yield from self._elements(self._view.scan(cluster=number, limit=_enough(found)))
+                yield from self._decode_batches(self._view.scan(class_name=name, limit=_compute_scan_limit(plan)))
+            case ScanCluster(cluster_id, _):
+                yield from self._decode_batches(self._view.scan(cluster=cluster_id, limit=_compute_scan_limit(plan)))
             case ReadRecords(ids, clusters):
-                wanted = [rid for rid in ids if clusters is None or rid.cluster in clusters]
-                yield from self._by_ids(wanted)
-            case LookUp(index, keys, clusters, _, otherwise):
+                rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
+                yield from self._read_records(rids)
+            case IndexLookup(index, keys, clusters, _, fallback_scan):
                 records = self._view.look_up(index, keys)
                 if records is None:
-                    yield from self._source(replace(found, source=otherwise))
+                    yield from self._read_source(replace(plan, source=fallback_scan))
                 else:
-                    yield [RecordRow.of(record) for record in records if record.rid.cluster in clusters]
+                    yield [RecordRow.from_record(record) for record in records if record.rid.cluster in clusters]
             case ReadIndex(name):
-                fields = self._catalog.index(name).fields
-                for entries in self._view.entries(name):
-                    yield [ComputedRow({"key": key_value(fields, key), "rid": rid}) for key, rid in entries]
-            case SubqueryRows(inner):
-                yield from chunks(self.rows(inner))
+                fields = self._catalog.get_index(name).fields
+                for entries in self._view.scan_index(name):
+                    yield [ComputedRow({"key": decode_index_key(fields, key), "rid": rid}) for key, rid in entries]
+            case SubqueryRows(subquery_plan):
+                yield from split_into_batches(self.execute_plan(subquery_plan))
             case FollowLinks(start, target):
-                yield from self._followed(start, target)
+                yield from self._traverse_links(start, target)
             case EmptyRow():
                 yield [ComputedRow({})]
 
-    def _followed(self, start: QueryPlan, target: TraverseTarget) -> Batches:
+    def _traverse_links(self, start: QueryPlan, target: TraverseTarget) -> Batches:
         """Yield the records of a plan, then the records that they lead to, and so on."""
-        context = self.context((target.steps, target.condition))
-        steps = [_all_values if isinstance(step, Star) else compile_expression(step, context) for step in target.steps]
+        context = self.build_context((target.steps, target.condition))
+        steps = [
+            _list_field_values if isinstance(step, Star) else compile_expression(step, context) for step in target.steps
+        ]
 
-        def lead(row: Row) -> list[RID]:
-            return [rid for step in steps for rid in _links_in(step(row))]
+        def find_next_rids(row: Row) -> list[RID]:
+            return [rid for step in steps for rid in _find_links(step(row))]
 
-        seen: set[RID] = set()
-        level = self.batches(start, context)
+        visited: set[RID] = set()
+        level = self.read_matching_batches(start, context)
         for depth in count():
-            fits = compile_condition(_at_depth(target.condition, depth), context)
-            further = self._may_follow(target, depth + 1, context)
-            following: dict[RID, None] = {}
+            predicate = compile_condition(_bind_depth(target.condition, depth), context)
+            may_descend = self._can_reach_depth(target, depth + 1, context)
+            frontier: dict[RID, None] = {}
             for batch in level:
-                new = {row.rid: row for row in batch if isinstance(row, RecordRow) and row.rid not in seen}
-                rows = [row for row, fit in self.links.each([list(new.values())], fits) if fit]
-                seen.update(row.rid for row in rows)
+                new_rows = {row.rid: row for row in batch if isinstance(row, RecordRow) and row.rid not in visited}
+                rows = [
+                    row for row, matches in self.links.compute_for_each([list(new_rows.values())], predicate) if matches
+                ]
+                visited.update(row.rid for row in rows)
                 yield list(rows)
-                if further:
-                    for _, rids in self.links.each([rows], lead):
-                        following.update(dict.fromkeys(rids))
-                        self._bounds.check(len(seen) + len(following))
-            wanted = [rid for rid in following if rid not in seen]
-            if not wanted:
+                if may_descend:
+                    for _, rids in self.links.compute_for_each([rows], find_next_rids):
+                        frontier.update(dict.fromkeys(rids))
+                        self._limits.check(len(visited) + len(frontier))
+            unvisited = [rid for rid in frontier if rid not in visited]
+            if not unvisited:
                 return
-            level = self._by_ids(wanted)
+            level = self._read_records(unvisited)
 
-    def _may_follow(self, target: TraverseTarget, depth: int, context: Context) -> bool:
+    def _can_reach_depth(self, target: TraverseTarget, depth: int, context: EvaluationContext) -> bool:
         """Return whether records of this depth can be in the result. If not, their links need not be read."""
         if target.max_depth is not None and depth > target.max_depth:
             return False
-        condition = _at_depth(target.condition, depth)
-        if condition is None or any(isinstance(part, Field | Call | Subquery) for part in walk(condition)):
+        condition = _bind_depth(target.condition, depth)
+        if condition is None or any(
+            isinstance(part, Field | FunctionCall | Subquery) for part in walk_expression(condition)
+        ):
             return True
         return compile_condition(condition, context)(ComputedRow({}))
 
-    def _elements(self, batches: Iterator[list[Record]]) -> Batches:
+    def _decode_batches(self, batches: Iterator[list[Record]]) -> Batches:
         try:
             for records in batches:
-                yield [RecordRow.of(record) for record in records]
+                yield [RecordRow.from_record(record) for record in records]
         finally:
             # An open scan keeps a view of the node's store open.
             close = getattr(batches, "close", None)
             if close is not None:
                 close()
 
-    def _by_ids(self, ids: Sequence[RID]) -> Batches:
-        for first in range(0, len(ids), _GET):
-            wanted = ids[first : first + _GET]
-            found = {record.rid: record for record in self._view.get(wanted)}
-            yield [RecordRow.of(found[rid]) for rid in wanted if rid in found]
+    def _read_records(self, ids: Sequence[RID]) -> Batches:
+        for start in range(0, len(ids), _GET_BATCH_SIZE):
+            batch_ids = ids[start : start + _GET_BATCH_SIZE]
+            records_by_id = {record.rid: record for record in self._view.get(batch_ids)}
+            yield [RecordRow.from_record(records_by_id[rid]) for rid in batch_ids if rid in records_by_id]
 
     # --- results
 
-    def _expanded(self, rows: Batches, expression: Expression, context: Context) -> Batches:
-        compute = compile_expression(expression, context)
+    def _expand_rows(self, rows: Batches, expression: Expression, context: EvaluationContext) -> Batches:
+        evaluate = compile_expression(expression, context)
 
-        def expanded(row: Row) -> list[Row]:
-            value = compute(row)
-            items = items_of(value) if is_collection(value) else [value]
+        def expand_row(row: Row) -> list[Row]:
+            value = evaluate(row)
+            items = list_items(value) if is_collection(value) else [value]
             self.links.get_all([item for item in items if isinstance(item, RID)])
-            return [one for item in items if (one := self._as_row(item)) is not None]
+            return [item_row for item in items if (item_row := self._value_to_row(item)) is not None]
 
-        for _, several in self.links.each(rows, expanded):
-            yield several
+        for _, expanded_rows in self.links.compute_for_each(rows, expand_row):
+            yield expanded_rows
 
-    def _as_row(self, value: Any) -> Row | None:
+    def _value_to_row(self, value: Any) -> Row | None:
         if isinstance(value, RID):
             return self.links.get(value)
         if isinstance(value, dict):
@@ -328,106 +337,117 @@ class Queries:
             return value
         return ComputedRow({"value": value})
 
-    def _projected(self, rows: Batches, select: Select, context: Context) -> Iterator[Arranged]:
+    def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
         if not select.projections and not select.order_by:
             return ((row, []) for batch in rows for row in batch)
         project = compile_projections(select.projections, context)
-        aliases = _aliases(select)
-        orders = [compile_expression(_unaliased(one.expression, aliases), context) for one in select.order_by]
+        aliases = _collect_aliases(select)
+        orders = [
+            compile_expression(_resolve_aliases(ordering.expression, aliases), context) for ordering in select.order_by
+        ]
 
-        def computed(row: Row) -> Arranged:
-            return project(row), [order_key(order(row)) for order in orders]
+        def compute_result(row: Row) -> KeyedRow:
+            return project(row), [make_sort_key(order(row)) for order in orders]
 
-        return (result for _, result in self.links.each(rows, computed))
+        return (result for _, result in self.links.compute_for_each(rows, compute_result))
 
-    def _grouped(self, rows: Batches, select: Select, context: Context) -> Iterator[Arranged]:
+    def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each group, with its sort keys."""
-        split, aliases = AggregateSplit(), _aliases(select)
-        columns = [(column_name(one), split.without_aggregates(one.expression)) for one in select.projections]
-        ordering = [split.without_aggregates(_unaliased(one.expression, aliases)) for one in select.order_by]
+        extractor, aliases = AggregateExtractor(), _collect_aliases(select)
+        columns = [
+            (get_column_name(projection), extractor.extract_aggregates(projection.expression))
+            for projection in select.projections
+        ]
+        ordering = [
+            extractor.extract_aggregates(_resolve_aliases(sort_key.expression, aliases)) for sort_key in select.order_by
+        ]
         results = [(name, compile_expression(expression, context)) for name, expression in columns]
         orders = [compile_expression(expression, context) for expression in ordering]
-        keys = [compile_expression(_unaliased(expression, aliases), context) for expression in select.group_by]
-        takes = [_taken(call.arguments[0], context) for call in split.calls]
-        places = [(lower_case(call.name), place) for call, place in split.calls.items()]
+        keys = [compile_expression(_resolve_aliases(expression, aliases), context) for expression in select.group_by]
+        input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
+        aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
-        def needed(row: Row) -> tuple[list[Any], list[Any]]:
-            return [key(row) for key in keys], [take(row) for take in takes]
+        def compute_keys_and_inputs(row: Row) -> tuple[list[Any], list[Any]]:
+            return [key(row) for key in keys], [evaluate(row) for evaluate in input_evaluators]
 
-        def computed(group: Row) -> Arranged:
+        def compute_result(group: Row) -> KeyedRow:
             values = {name: compute(group) for name, compute in results}
-            return ComputedRow(values), [order_key(order(group)) for order in orders]
+            return ComputedRow(values), [make_sort_key(order(group)) for order in orders]
 
-        groups = group_rows(self.links.each(rows, needed), places, self._bounds.check)
+        groups = group_rows(
+            self.links.compute_for_each(rows, compute_keys_and_inputs), aggregate_columns, self._limits.check
+        )
         empty = True
-        for _, result in self.links.each(chunks(groups), computed):
+        for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False
             yield result
-        if empty and not select.group_by and len(columns) == 1 and [name for name, _ in places] == ["count"]:
+        if empty and not select.group_by and len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
             yield ComputedRow({columns[0][0]: Long(0)}), []
 
-    def _kept(self, rows: Iterator[Row]) -> list[Row]:
-        kept: list[Row] = []
-        size = 0
+    def _materialize_rows(self, rows: Iterator[Row]) -> list[Row]:
+        buffered_rows: list[Row] = []
+        size_bytes = 0
         for row in rows:
-            kept.append(row)
-            size += row.size
-            self._bounds.check(len(kept), size)
-        return kept
+            buffered_rows.append(row)
+            size_bytes += row.size
+            self._limits.check(len(buffered_rows), size_bytes)
+        return buffered_rows
 
 
-def _at_depth(condition: Expression | None, depth: int) -> Expression | None:
+def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
     """Return the condition of a TRAVERSE with `$depth` replaced by its value."""
     if condition is None:
         return None
-    return replace_parts(condition, lambda part: Literal(depth) if part == Field("$depth") else None)
+    return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field("$depth") else None)
 
 
-def _all_values(row: Row) -> list[Any]:
+def _list_field_values(row: Row) -> list[Any]:
     return [value for _, value in row.items()]
 
 
-def _links_in(value: Any) -> Iterator[RID]:
+def _find_links(value: Any) -> Iterator[RID]:
     """Yield the links in a value, also those in collections and embedded documents."""
     if isinstance(value, RID):
         yield value
     elif isinstance(value, RecordRow):
         yield value.rid
     elif isinstance(value, Mapping) or is_collection(value):
-        for item in value.values() if isinstance(value, Mapping) else items_of(value):
-            yield from _links_in(item)
+        for item in value.values() if isinstance(value, Mapping) else list_items(value):
+            yield from _find_links(item)
 
 
-def _expressions(select: Select) -> tuple[Any, ...]:
+def _list_expressions(select: Select) -> tuple[Any, ...]:
     """Return the parts of a query that can contain subqueries.
 
     The target is not included, because it has its own plan.
     """
-    ordering = tuple(one.expression for one in select.order_by)
-    return (*(one.expression for one in select.projections), select.where, *select.group_by, *ordering)
+    ordering = tuple(sort_key.expression for sort_key in select.order_by)
+    return (*(projection.expression for projection in select.projections), select.where, *select.group_by, *ordering)
 
 
-def _enough(found: QueryPlan) -> int:
+def _compute_scan_limit(plan: QueryPlan) -> int:
     """Return how many records a scan must return. 0 means that the number is not known in advance."""
-    select = found.select
+    select = plan.select
     if select.limit is None or select.where is not None or select.order_by or select.distinct:
         return 0
-    return 0 if found.aggregates or found.expands is not None else select.skip + select.limit
+    return 0 if plan.is_aggregating or plan.expand_argument is not None else select.skip + select.limit
 
 
-def _aliases(select: Select) -> dict[str, Expression]:
-    return {one.alias: one.expression for one in select.projections if one.alias is not None}
+def _collect_aliases(select: Select) -> dict[str, Expression]:
+    return {
+        projection.alias: projection.expression for projection in select.projections if projection.alias is not None
+    }
 
 
-def _unaliased(expression: Expression, aliases: dict[str, Expression]) -> Expression:
+def _resolve_aliases(expression: Expression, aliases: dict[str, Expression]) -> Expression:
     """Return an expression with each alias replaced by the expression that it names."""
     if not aliases:
         return expression
-    return replace_parts(expression, lambda part: aliases.get(part.name) if isinstance(part, Field) else None)
+    return replace_subexpressions(expression, lambda part: aliases.get(part.name) if isinstance(part, Field) else None)
 
 
-def _taken(argument: Expression, context: Context) -> Compute:
+def _compile_aggregate_input(argument: Expression, context: EvaluationContext) -> Evaluator:
     """Return the function that computes the input of an aggregate. For `*` it is True, so that every row counts."""
     return (lambda _: True) if isinstance(argument, Star) else compile_expression(argument, context)

@@ -71,7 +71,7 @@ class RecordRow(Row):
     size: int = 0
 
     @classmethod
-    def of(cls, record: Record) -> RecordRow:
+    def from_record(cls, record: Record) -> RecordRow:
         """Decode a record.
 
         Raises:
@@ -127,5 +127,5 @@ class ComputedRow(Row):
     @property
     def class_name(self) -> str | None:
         """The value of the column `@class`, if it is a text."""
-        found = self.columns.get("@class")
-        return found if isinstance(found, str) else None
+        value = self.columns.get("@class")
+        return value if isinstance(value, str) else None

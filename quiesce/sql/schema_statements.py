@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
 from quiesce.sql.catalog import Catalog
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
@@ -157,14 +157,14 @@ SchemaStatement: TypeAlias = (
 )
 
 
-_UNIQUE = frozenset(
+_INDEX_TYPES = frozenset(
     ("UNIQUE", "NOTUNIQUE", "DICTIONARY", "UNIQUE_HASH_INDEX", "NOTUNIQUE_HASH_INDEX", "DICTIONARY_HASH_INDEX")
 )
-_LINKED_CLASSES = frozenset(("LINK", "LINKLIST", "LINKSET", "LINKMAP", "LINKBAG"))
-_CUSTOM = re.compile(r"([^=]+)=(.*)", re.DOTALL)
+_LINK_TYPES = frozenset(("LINK", "LINKLIST", "LINKSET", "LINKMAP", "LINKBAG"))
+_CUSTOM_FIELD = re.compile(r"([^=]+)=(.*)", re.DOTALL)
 
 
-def schema_changes(statement: SchemaStatement, catalog: Catalog) -> list[SchemaChange]:  # noqa: C901  one case for each form
+def plan_schema_changes(statement: SchemaStatement, catalog: Catalog) -> list[SchemaChange]:  # noqa: C901  one case for each form
     """Return the schema changes of a statement. IF EXISTS and IF NOT EXISTS can make the list empty.
 
     Raises:
@@ -175,87 +175,87 @@ def schema_changes(statement: SchemaStatement, catalog: Catalog) -> list[SchemaC
     """
     match statement:
         case CreateClass():
-            return _create_class(statement, catalog)
+            return _plan_create_class(statement, catalog)
         case AlterClass():
-            return [SchemaChange(alter_class=_altered_class(statement, catalog))]
+            return [SchemaChange(alter_class=_plan_alter_class(statement, catalog))]
         case DropClass():
-            return _drop_class(statement, catalog)
+            return _plan_drop_class(statement, catalog)
         case CreateProperty():
-            return _create_property(statement, catalog)
+            return _plan_create_property(statement, catalog)
         case AlterProperty():
-            return _alter_property(statement, catalog)
+            return _plan_alter_property(statement, catalog)
         case DropProperty():
-            return _drop_property(statement, catalog)
-        case CreateCluster(name, number, if_not_exists):
+            return _plan_drop_property(statement, catalog)
+        case CreateCluster(name, cluster_id, if_not_exists):
             if if_not_exists and catalog.find_cluster(name):
                 return []
-            return [SchemaChange(create_cluster=RecordCluster(name=name, id=number or 0))]
+            return [SchemaChange(create_cluster=RecordCluster(name=name, id=cluster_id or 0))]
         case AlterCluster():
-            return [_alter_cluster(statement, catalog)]
+            return [_plan_alter_cluster(statement, catalog)]
         case DropCluster(name, if_exists):
             if if_exists and not catalog.find_cluster(name):
                 return []
-            return [SchemaChange(drop_cluster=catalog.cluster(name).name)]
+            return [SchemaChange(drop_cluster=catalog.get_cluster(name).name)]
         case CreateIndex():
-            return _create_index(statement, catalog)
+            return _plan_create_index(statement, catalog)
         case DropIndex(name, if_exists):
             if if_exists and not catalog.find_index(name):
                 return []
-            return [SchemaChange(drop_index=catalog.index(name).name)]
+            return [SchemaChange(drop_index=catalog.get_index(name).name)]
 
 
 # --- classes
 
 
-def _create_class(statement: CreateClass, catalog: Catalog) -> list[SchemaChange]:
+def _plan_create_class(statement: CreateClass, catalog: Catalog) -> list[SchemaChange]:
     if statement.if_not_exists and catalog.find_class(statement.name):
         return []
-    supers = [catalog.definition(name).name for name in statement.super_classes]
+    super_classes = [catalog.get_class(name).name for name in statement.super_classes]
     definition = ClassDefinition(
-        name=statement.name, super_classes=supers, abstract=statement.abstract, cluster_ids=statement.clusters
+        name=statement.name, super_classes=super_classes, abstract=statement.abstract, cluster_ids=statement.clusters
     )
     return [SchemaChange(create_class=definition)]
 
 
-def _drop_class(statement: DropClass, catalog: Catalog) -> list[SchemaChange]:
+def _plan_drop_class(statement: DropClass, catalog: Catalog) -> list[SchemaChange]:
     if statement.if_exists and not catalog.find_class(statement.name):
         return []
-    definition = catalog.definition(statement.name)
-    if not statement.unsafe and catalog.records(list(definition.cluster_ids)):
-        for parent, what in (("V", "vertices"), ("E", "edges")):
-            if catalog.is_a(definition.name, parent):
+    definition = catalog.get_class(statement.name)
+    if not statement.unsafe and catalog.count_records(list(definition.cluster_ids)):
+        for parent, element_kind in (("V", "vertices"), ("E", "edges")):
+            if catalog.is_subclass(definition.name, parent):
                 raise UnfitValue(
-                    detail=f"class `{definition.name}` holds {what}, to which links would be left: delete them first, "
+                    detail=f"class `{definition.name}` holds {element_kind}, to which links would be left: delete them first, "
                     "or say UNSAFE"
                 )
     return [SchemaChange(drop_class=definition.name)]
 
 
-def _altered_class(statement: AlterClass, catalog: Catalog) -> database_pb2.AlterClass:
+def _plan_alter_class(statement: AlterClass, catalog: Catalog) -> database_pb2.AlterClass:
     definition = ClassDefinition()
-    definition.CopyFrom(catalog.definition(statement.name))
+    definition.CopyFrom(catalog.get_class(statement.name))
     value = statement.value
     match statement.attribute:
         case "SUPERCLASS" | "SUPERCLASSES":
             _set_super_classes(definition, value, catalog)
         case "STRICTMODE" | "STRICT_MODE":
-            definition.strict_mode = _flag(value)
+            definition.strict_mode = _parse_boolean(value)
         case "ABSTRACT":
-            definition.abstract = _flag(value)
+            definition.abstract = _parse_boolean(value)
         case "SHORTNAME":
             definition.short_name = value or ""
         case "OVERSIZE":
-            definition.oversize = _number(value)
+            definition.oversize = _parse_float(value)
         case "CLUSTERSELECTION" | "CLUSTER_SELECTION":
             definition.cluster_selection = value or ""
         case "DEFAULTCLUSTER" | "DEFAULT_CLUSTER":
-            definition.default_cluster_id = catalog.cluster(value or "").id
+            definition.default_cluster_id = catalog.get_cluster(value or "").id
         case "ADDCLUSTER":
-            definition.cluster_ids.append(catalog.cluster(value or "").id)
+            definition.cluster_ids.append(catalog.get_cluster(value or "").id)
         case "REMOVECLUSTER":
-            _remove_cluster(definition, catalog.cluster(value or ""))
+            _remove_cluster(definition, catalog.get_cluster(value or ""))
         case "CUSTOM":
-            _custom(definition.custom_fields, value)
+            _set_custom_field(definition.custom_fields, value)
         case other:
             hint = ": records name their class, so each would have to be written again" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER CLASS {other}", instead=hint)
@@ -266,7 +266,7 @@ def _set_super_classes(definition: ClassDefinition, value: str | None, catalog: 
     if value is None:
         del definition.super_classes[:]
         return
-    name = catalog.definition(value.lstrip("+-")).name
+    name = catalog.get_class(value.lstrip("+-")).name
     if value[0] == "+":
         if name not in definition.super_classes:
             definition.super_classes.append(name)
@@ -292,57 +292,57 @@ def _remove_cluster(definition: ClassDefinition, cluster: RecordCluster) -> None
 # --- properties
 
 
-def _create_property(statement: CreateProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition = catalog.definition(statement.class_name)
-    if statement.if_not_exists and any(found.name == statement.name for found in definition.properties):
+def _plan_create_property(statement: CreateProperty, catalog: Catalog) -> list[SchemaChange]:
+    definition = catalog.get_class(statement.class_name)
+    if statement.if_not_exists and any(existing.name == statement.name for existing in definition.properties):
         return []
     declared = PropertyDefinition(name=statement.name, type=statement.type)
     if statement.linked is not None:
-        _set_linked(declared, statement.linked, catalog)
+        _set_linked_class_or_type(declared, statement.linked, catalog)
     for attribute, value in statement.attributes:
-        _set_attribute(declared, attribute, value, catalog)
+        _set_property_attribute(declared, attribute, value, catalog)
     change = database_pb2.CreateProperty(class_name=definition.name, property=declared)
     return [SchemaChange(create_property=change)]
 
 
-def _set_linked(declared: PropertyDefinition, linked: str, catalog: Catalog) -> None:
+def _set_linked_class_or_type(declared: PropertyDefinition, linked: str, catalog: Catalog) -> None:
     """Set the class that a property links to or embeds, or the simple type of its embedded items."""
-    found = catalog.find_class(linked)
-    if found is not None:
-        declared.linked_class = found.name
-    elif declared.type in _LINKED_CLASSES:
-        declared.linked_class = catalog.definition(linked).name
+    linked_class = catalog.find_class(linked)
+    if linked_class is not None:
+        declared.linked_class = linked_class.name
+    elif declared.type in _LINK_TYPES:
+        declared.linked_class = catalog.get_class(linked).name
     else:
         declared.linked_type = linked.upper()
 
 
-def _alter_property(statement: AlterProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition, found = _own_property(statement.class_name, statement.name, catalog)
+def _plan_alter_property(statement: AlterProperty, catalog: Catalog) -> list[SchemaChange]:
+    definition, existing = _get_declared_property(statement.class_name, statement.name, catalog)
     declared = PropertyDefinition()
-    declared.CopyFrom(found)
-    _set_attribute(declared, statement.attribute, statement.value, catalog)
+    declared.CopyFrom(existing)
+    _set_property_attribute(declared, statement.attribute, statement.value, catalog)
     change = database_pb2.AlterProperty(class_name=definition.name, property=declared)
     return [SchemaChange(alter_property=change)]
 
 
-def _own_property(class_name: str, name: str, catalog: Catalog) -> tuple[ClassDefinition, PropertyDefinition]:
-    definition = catalog.definition(class_name)
-    found = next((declared for declared in definition.properties if declared.name == name), None)
-    if found is None:
+def _get_declared_property(class_name: str, name: str, catalog: Catalog) -> tuple[ClassDefinition, PropertyDefinition]:
+    definition = catalog.get_class(class_name)
+    existing = next((declared for declared in definition.properties if declared.name == name), None)
+    if existing is None:
         raise InvalidSchemaChange(database=catalog.name, detail=f"class `{definition.name}` has no property `{name}`")
-    return definition, found
+    return definition, existing
 
 
-def _set_attribute(declared: PropertyDefinition, attribute: str, value: str | None, catalog: Catalog) -> None:  # noqa: C901
+def _set_property_attribute(declared: PropertyDefinition, attribute: str, value: str | None, catalog: Catalog) -> None:  # noqa: C901
     match attribute:
         case "MANDATORY":
-            declared.mandatory = _flag(value)
+            declared.mandatory = _parse_boolean(value)
         case "READONLY":
-            declared.read_only = _flag(value)
+            declared.read_only = _parse_boolean(value)
         case "NOTNULL" | "NOT_NULL":
-            declared.not_null = _flag(value)
+            declared.not_null = _parse_boolean(value)
         case "MIN" | "MAX" | "REGEXP":
-            field = lower_case(attribute)
+            field = to_lower_case(attribute)
             if value is None:
                 declared.ClearField(field)  # type: ignore[arg-type]
             else:
@@ -353,31 +353,32 @@ def _set_attribute(declared: PropertyDefinition, attribute: str, value: str | No
             else:
                 declared.default_value = value
         case "COLLATE":
-            declared.collate = lower_case(value or "default")
+            declared.collate = to_lower_case(value or "default")
         case "TYPE":
             declared.type = (value or "").upper()
         case "LINKEDCLASS" | "LINKED_CLASS":
-            declared.linked_class = "" if value is None else catalog.definition(value).name
+            declared.linked_class = "" if value is None else catalog.get_class(value).name
         case "LINKEDTYPE" | "LINKED_TYPE":
             declared.linked_type = (value or "").upper()
         case "CUSTOM":
-            _custom(declared.custom_fields, value)
+            _set_custom_field(declared.custom_fields, value)
         case other:
             hint = ": records name their fields, so each would have to be written again" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER PROPERTY {other}", instead=hint)
 
 
-def _drop_property(statement: DropProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition = catalog.definition(statement.class_name)
-    if statement.if_exists and not any(found.name == statement.name for found in definition.properties):
+def _plan_drop_property(statement: DropProperty, catalog: Catalog) -> list[SchemaChange]:
+    definition = catalog.get_class(statement.class_name)
+    if statement.if_exists and not any(existing.name == statement.name for existing in definition.properties):
         return []
-    _own_property(statement.class_name, statement.name, catalog)
+    _get_declared_property(statement.class_name, statement.name, catalog)
     changes = []
     if statement.force:
         changes = [
             SchemaChange(drop_index=index.name)
             for index in catalog.database.indexes
-            if index.class_name == definition.name and any(part.name == statement.name for part in index.fields)
+            if index.class_name == definition.name
+            and any(index_field.name == statement.name for index_field in index.fields)
         ]
     drop = database_pb2.DropProperty(class_name=definition.name, name=statement.name)
     return [*changes, SchemaChange(drop_property=drop)]
@@ -386,28 +387,28 @@ def _drop_property(statement: DropProperty, catalog: Catalog) -> list[SchemaChan
 # --- clusters and indexes
 
 
-def _alter_cluster(statement: AlterCluster, catalog: Catalog) -> SchemaChange:
+def _plan_alter_cluster(statement: AlterCluster, catalog: Catalog) -> SchemaChange:
     if statement.attribute != "NAME" or not statement.value:
         raise StatementNotSupported(what=f"ALTER CLUSTER {statement.attribute}", instead="")
-    change = database_pb2.AlterRecordCluster(name=catalog.cluster(statement.name).name, new_name=statement.value)
+    change = database_pb2.AlterRecordCluster(name=catalog.get_cluster(statement.name).name, new_name=statement.value)
     return SchemaChange(alter_cluster=change)
 
 
-def _create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaChange]:
+def _plan_create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaChange]:
     if statement.if_not_exists and catalog.find_index(statement.name):
         return []
-    if statement.type not in _UNIQUE:
+    if statement.type not in _INDEX_TYPES:
         raise StatementNotSupported(what=f"An index of type {statement.type}", instead="")
     class_name, fields = statement.class_name, statement.fields
     if class_name is None:
         # The name of the index gives the class and the field, as in CREATE INDEX City.name UNIQUE.
-        class_name, point, only = statement.name.rpartition(".")
-        if not point:
+        class_name, dot, field_name = statement.name.rpartition(".")
+        if not dot:
             raise StatementNotSupported(
                 what="An index without a class", instead=": name it class.field, or say ON class (field)"
             )
-        fields = (IndexedField(only),)
-    definition = catalog.definition(class_name)
+        fields = (IndexedField(field_name),)
+    definition = catalog.get_class(class_name)
     index = IndexDefinition(
         name=statement.name,
         type=statement.type,
@@ -417,34 +418,34 @@ def _create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaChange
         maintained=True,
     )
     for field in fields:
-        part = index.fields.add(name=field.name, collate=field.collate, nulls_ignored=statement.ignore_nulls)
+        index_field = index.fields.add(name=field.name, collate=field.collate, nulls_ignored=statement.ignore_nulls)
         if field.by:
-            part.by = IndexField.BY_MAP_KEY if field.by == "KEY" else IndexField.BY_ITEM
+            index_field.by = IndexField.BY_MAP_KEY if field.by == "KEY" else IndexField.BY_ITEM
     return [SchemaChange(create_index=index)]
 
 
 # --- values
 
 
-def _flag(value: str | None) -> bool:
-    found = {"true": True, "false": False}.get(lower_case(value or ""))
-    if found is None:
+def _parse_boolean(value: str | None) -> bool:
+    boolean = {"true": True, "false": False}.get(to_lower_case(value or ""))
+    if boolean is None:
         raise UnfitValue(detail=f"`{value}` is neither true nor false")
-    return found
+    return boolean
 
 
-def _number(value: str | None) -> float:
+def _parse_float(value: str | None) -> float:
     try:
         return float(value or "")
     except ValueError:
         raise UnfitValue(detail=f"`{value}` is not a number") from None
 
 
-def _custom(fields: object, value: str | None) -> None:
-    found = _CUSTOM.fullmatch(value or "")
-    if found is None:
+def _set_custom_field(fields: object, value: str | None) -> None:
+    match = _CUSTOM_FIELD.fullmatch(value or "")
+    if match is None:
         raise UnfitValue(detail=f"CUSTOM takes name=value, not `{value}`")
-    name, text = found[1].strip(), found[2].strip()
+    name, text = match[1].strip(), match[2].strip()
     if text in ("", "null"):
         fields.pop(name, None)  # type: ignore[attr-defined]
     else:

@@ -67,7 +67,7 @@ class Field:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberAccess:
     """`base.name`: a field of a linked record, a document or a map.
 
     For a collection, a list with the field of each item.
@@ -78,7 +78,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class Subscript:
     """`base[key]`: a list item by number, a map entry by key, or the items that match a condition."""
 
     base: Expression
@@ -86,7 +86,7 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class FunctionCall:
     """`name(...)`."""
 
     name: str
@@ -94,7 +94,7 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class Method:
+class MethodCall:
     """`base.name(...)`."""
 
     base: Expression
@@ -199,10 +199,10 @@ Expression: TypeAlias = (
     | ListLiteral
     | MapLiteral
     | Field
-    | Member
-    | Item
-    | Call
-    | Method
+    | MemberAccess
+    | Subscript
+    | FunctionCall
+    | MethodCall
     | Star
     | Arithmetic
     | Negative
@@ -347,7 +347,7 @@ class ReplaceContent:
     content: Expression
 
 
-Change: TypeAlias = SetFields | Increment | RemoveFields | MergeContent | ReplaceContent
+UpdateAction: TypeAlias = SetFields | Increment | RemoveFields | MergeContent | ReplaceContent
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,7 +355,7 @@ class Update:
     """UPDATE."""
 
     target: Target
-    changes: tuple[Change, ...]
+    changes: tuple[UpdateAction, ...]
     where: Expression | None = None
     limit: int | None = None
 
@@ -425,66 +425,72 @@ class Explain:
 Node = TypeVar("Node")
 
 
-def _children(node: Any) -> Iterator[Any]:
-    for one in fields(node):
-        yield from _nodes(getattr(node, one.name))
+def _iter_children(node: Any) -> Iterator[Any]:
+    for node_field in fields(node):
+        yield from _iter_nodes(getattr(node, node_field.name))
 
 
-def _nodes(value: Any) -> Iterator[Any]:
+def _iter_nodes(value: Any) -> Iterator[Any]:
     if isinstance(value, tuple) and not hasattr(value, "_fields"):
         for item in value:
-            yield from _nodes(item)
+            yield from _iter_nodes(item)
     elif hasattr(value, "__dataclass_fields__"):
         yield value
 
 
-def walk(expression: Expression) -> Iterator[Expression]:
+def walk_expression(expression: Expression) -> Iterator[Expression]:
     """Yield an expression and all of its parts. Subqueries are not entered."""
     yield expression
     if isinstance(expression, Subquery):
         return
-    for child in _children(expression):
-        yield from walk(child)
+    for child in _iter_children(expression):
+        yield from walk_expression(child)
 
 
-def subqueries(node: Any) -> list[Select]:
+def find_subqueries(node: Any) -> list[Select]:
     """Return the subqueries of expressions, without duplicates.
 
     Subqueries of subqueries and targets are not included.
     """
-    found: dict[Select, None] = {}
+    selects: dict[Select, None] = {}
 
-    def look(part: Any) -> None:
+    def visit_node(part: Any) -> None:
         if isinstance(part, Subquery):
-            found[part.select] = None
+            selects[part.select] = None
         elif not isinstance(part, Select):
-            for child in _children(part):
-                look(child)
+            for child in _iter_children(part):
+                visit_node(child)
 
-    for part in _nodes(node):
-        look(part)
-    return list(found)
+    for part in _iter_nodes(node):
+        visit_node(part)
+    return list(selects)
 
 
-def replace_parts(expression: Expression, change: Callable[[Expression], Expression | None]) -> Expression:
+def replace_subexpressions(
+    expression: Expression, find_replacement: Callable[[Expression], Expression | None]
+) -> Expression:
     """Return an expression with some parts replaced.
 
-    `change` returns the replacement of a part, or None to search within that part.
+    `find_replacement` returns the replacement of a part, or None to search within that part.
     """
-    changed = change(expression)
-    if changed is not None:
-        return changed
+    replacement = find_replacement(expression)
+    if replacement is not None:
+        return replacement
     if isinstance(expression, Subquery):
         return expression
     return cast(
         "Expression",
         replace(
-            expression, **{one.name: _rebuilt(getattr(expression, one.name), change) for one in fields(expression)}
+            expression,
+            **{
+                node_field.name: _replace_in_field(getattr(expression, node_field.name), find_replacement)
+                for node_field in fields(expression)
+            },
         ),
     )
 
 
-def _rebuilt(value: Any, change: Callable[[Expression], Expression | None]) -> Any:
+def _replace_in_field(value: Any, find_replacement: Callable[[Expression], Expression | None]) -> Any:
     if isinstance(value, tuple) and not hasattr(value, "_fields"):
-        return tuple(_rebuilt(item, change) for item in value)
-    return replace_parts(value, change) if hasattr(value, "__dataclass_fields__") else value
+        return tuple(_replace_in_field(item, find_replacement) for item in value)
+    return replace_subexpressions(value, find_replacement) if hasattr(value, "__dataclass_fields__") else value

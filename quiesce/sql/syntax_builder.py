@@ -21,13 +21,13 @@ from quiesce.sql.console_statements import (
     DropDatabase,
     Exit,
     Help,
-    Listing,
+    ListStatement,
     LoadRecord,
-    Setting,
+    SetSetting,
     ShowInfo,
     ShowSetting,
-    Transfer,
-    parse_database,
+    TransferStatement,
+    parse_database_address,
 )
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import (
@@ -50,7 +50,6 @@ from quiesce.sql.syntax import (
     Arithmetic,
     Assignment,
     Between,
-    Call,
     ClassTarget,
     ClusterTarget,
     Comparator,
@@ -63,18 +62,18 @@ from quiesce.sql.syntax import (
     Explain,
     Expression,
     Field,
+    FunctionCall,
     Increment,
     IndexTarget,
     Insert,
     IsDefined,
     IsNull,
-    Item,
     ListLiteral,
     Literal,
     MapLiteral,
-    Member,
+    MemberAccess,
     MergeContent,
-    Method,
+    MethodCall,
     Negative,
     Not,
     Or,
@@ -88,17 +87,18 @@ from quiesce.sql.syntax import (
     SetFields,
     Star,
     Subquery,
+    Subscript,
     TraverseTarget,
     Truncate,
     Update,
 )
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
 
 Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
+_SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"}
-_SPELLINGS = {"==": "=", "!=": "<>"}
+_OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
 _FLOAT_MAX = 3.4028234663852886e38
 
 
@@ -110,22 +110,22 @@ class Clause:
     value: Any
 
 
-def _clause(field: str, value: Any = True) -> Callable[..., Clause]:
+def _make_flag_clause_rule(field: str, value: Any = True) -> Callable[..., Clause]:
     """Return a method for a clause. The clause has a fixed value, because it consists of keywords only."""
     return lambda _: Clause(field, value)
 
 
-def _value(field: str) -> Callable[..., Clause]:
+def _make_value_clause_rule(field: str) -> Callable[..., Clause]:
     """Return a method for a clause with one value."""
     return lambda _, value: Clause(field, value)
 
 
-def _values(field: str) -> Callable[..., Clause]:
+def _make_list_clause_rule(field: str) -> Callable[..., Clause]:
     """Return a method for a clause with a list of values."""
     return lambda _, *values: Clause(field, values)
 
 
-def _built(kind: Callable[..., Node], *children: Any) -> Node:
+def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
     """Build a statement from its parts. Clauses are identified by their names, other parts by their positions."""
     named: dict[str, Any] = {}
     for child in children:
@@ -134,55 +134,55 @@ def _built(kind: Callable[..., Node], *children: Any) -> Node:
                 keyword = child.field.upper()
                 raise InvalidStatement(line=1, column=1, found=keyword, expected=f"{keyword} only once")
             named[child.field] = child.value
-    return kind(*(child for child in children if not isinstance(child, Clause)), **named)
+    return node_type(*(child for child in children if not isinstance(child, Clause)), **named)
 
 
-def _statement(kind: Callable[..., Node], *first: Any) -> Callable[..., Node]:
-    """Return a method that builds a statement. `first` are its first fields, if they do not come from the text."""
-    return lambda _, *children: _built(kind, *first, *children)
+def _make_statement_rule(node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
+    """Return a method that builds a statement. `leading_fields` are its first fields, if they do not come from the text."""
+    return lambda _, *children: _build_node(node_type, *leading_fields, *children)
 
 
-def _several(kind: Callable[..., Node]) -> Callable[..., Node]:
+def _make_sequence_rule(node_type: Callable[..., Node]) -> Callable[..., Node]:
     """Return a method that builds a node from a tuple of all children."""
-    return lambda _, *children: kind(children)
+    return lambda _, *children: node_type(children)
 
 
-def _tuple(_: Any, *children: Any) -> tuple[Any, ...]:
+def _collect_children(_: Any, *children: Any) -> tuple[Any, ...]:
     return children
 
 
-def _named_target(kind: Callable[..., Node]) -> Callable[..., Node]:
+def _make_named_target_rule(target_type: Callable[..., Node]) -> Callable[..., Node]:
     """Return a method for a target such as `cluster:NAME`."""
-    return lambda _, token: kind(token.partition(":")[2])
+    return lambda _, token: target_type(token.partition(":")[2])
 
 
-def _transfer(verb: str) -> Callable[..., Transfer]:
-    return lambda _, what, arguments="": Transfer(verb, what.upper(), str(arguments))
+def _make_transfer_rule(verb: str) -> Callable[..., TransferStatement]:
+    return lambda _, subject, arguments="": TransferStatement(verb, subject.upper(), str(arguments))
 
 
-def _info(what: str) -> Callable[..., ShowInfo]:
-    return lambda _, *names: ShowInfo(what, ".".join(names))
+def _make_info_rule(subject: str) -> Callable[..., ShowInfo]:
+    return lambda _, *names: ShowInfo(subject, ".".join(names))
 
 
-def _unquoted(text: str) -> str:
+def _unquote_string(text: str) -> str:
     """Return the value of a quoted text, without quotes and escapes."""
 
-    def meant(found: re.Match[str]) -> str:
-        escape = found[1]
+    def decode_escape(match: re.Match[str]) -> str:
+        escape = match[1]
         return chr(int(escape[1:], 16)) if len(escape) == 5 else _ESCAPES.get(escape, escape)
 
-    found = _ESCAPED.sub(meant, text[1:-1])
+    unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
     # JSON writes a character above U+FFFF as two escapes.
-    return _PAIR.sub(lambda pair: pair[0].encode("utf-16", "surrogatepass").decode("utf-16"), found)
+    return _SURROGATE_PAIR.sub(lambda pair: pair[0].encode("utf-16", "surrogatepass").decode("utf-16"), unescaped)
 
 
-def _whole(text: str) -> int:
+def _parse_integer(text: str) -> int:
     """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER."""
     value = int(text.rstrip("lL"))
     return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
 
 
-def _count(number: Token | Expression) -> int:
+def _parse_row_count(number: Token | Expression) -> int:
     """Return the number of SKIP or LIMIT."""
     if isinstance(number, Token):
         return int(number.rstrip("lL"))
@@ -191,7 +191,7 @@ def _count(number: Token | Expression) -> int:
     return number.value
 
 
-def _real(text: str) -> float:
+def _parse_float(text: str) -> float:
     """Parse a number with a fraction.
 
     As in OrientDB it is a FLOAT, unless it ends in `d` or is too large for a FLOAT.
@@ -202,18 +202,18 @@ def _real(text: str) -> float:
     return value if text[-1] in "dD" or abs(value) >= _FLOAT_MAX else Float(value)
 
 
-def build_syntax(part: ParseTree | Token, builder: SyntaxBuilder) -> Any:
+def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder) -> Any:
     """Return the syntax tree for a part of the parse tree. Children come first, from left to right.
 
     This does the same as lark's Transformer, in half the time.
     """
-    if isinstance(part, Token):
-        return part
-    return getattr(builder, part.data)(*[build_syntax(child, builder) for child in part.children])
+    if isinstance(node, Token):
+        return node
+    return getattr(builder, node.data)(*[build_syntax_tree(child, builder) for child in node.children])
 
 
 class SyntaxBuilder:
-    """The methods that `build_syntax` calls: each takes the children of its rule."""
+    """The methods that `build_syntax_tree` calls: each takes the children of its rule."""
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters
@@ -236,30 +236,30 @@ class SyntaxBuilder:
     # --- queries
 
     explain = Explain
-    distinct = _clause("distinct")
+    distinct = _make_flag_clause_rule("distinct")
     projection = Projection
-    from_clause = _value("target")
-    where = _value("where")
-    group_by = _values("group_by")
-    order_by = _values("order_by")
+    from_clause = _make_value_clause_rule("target")
+    where = _make_value_clause_rule("where")
+    group_by = _make_list_clause_rule("group_by")
+    order_by = _make_list_clause_rule("order_by")
     query_target = QueryTarget
-    cluster_target = _named_target(ClusterTarget)
-    index_target = _named_target(IndexTarget)
+    cluster_target = _make_named_target_rule(ClusterTarget)
+    index_target = _make_named_target_rule(IndexTarget)
 
     def select(self, *children: Any) -> Select:
-        return _built(Select, *children)
+        return _build_node(Select, *children)
 
-    steps = _tuple
-    while_ = _value("condition")
+    steps = _collect_children
+    while_ = _make_value_clause_rule("condition")
 
     def max_depth(self, number: Token) -> Clause:
-        return Clause("max_depth", _count(number))
+        return Clause("max_depth", _parse_row_count(number))
 
     def traverse(self, *children: Any) -> Select:
         """Return a query of all columns. Its target follows the links."""
-        of_query = [child for child in children if isinstance(child, Clause) and child.field == "limit"]
-        parts = [child for child in children if child not in of_query]
-        return _built(Select, *of_query, Clause("target", _built(TraverseTarget, *parts)))
+        query_clauses = [child for child in children if isinstance(child, Clause) and child.field == "limit"]
+        parts = [child for child in children if child not in query_clauses]
+        return _build_node(Select, *query_clauses, Clause("target", _build_node(TraverseTarget, *parts)))
 
     def projections(self, *columns: Projection) -> Clause:
         return Clause("projections", () if columns == (Projection(Star()),) else columns)
@@ -268,11 +268,11 @@ class SyntaxBuilder:
         return Ordering(expression, descending=direction is not None and direction.type == "DESCENDING")
 
     def skip(self, number: Token | Expression) -> Clause:
-        return Clause("skip", max(0, _count(number)))
+        return Clause("skip", max(0, _parse_row_count(number)))
 
     def limit(self, *number: Token | Expression) -> Clause:
         # In OrientDB, LIMIT -1 means no limit.
-        count = -1 if len(number) == 2 else _count(number[0])
+        count = -1 if len(number) == 2 else _parse_row_count(number[0])
         return Clause("limit", None if count < 0 else count)
 
     def page(self, limit: Clause) -> Clause:
@@ -286,41 +286,41 @@ class SyntaxBuilder:
 
     def parameter_target(self, value: Expression) -> RecordTarget | ClassTarget:
         items = value.items if isinstance(value, ListLiteral) else (value,)
-        found = [one.value for one in items if isinstance(one, Literal)]
-        if len(found) == 1 and isinstance(found[0], str):
-            return ClassTarget(found[0])
-        if not all(isinstance(one, RID) for one in found):
+        values = [item.value for item in items if isinstance(item, Literal)]
+        if len(values) == 1 and isinstance(values[0], str):
+            return ClassTarget(values[0])
+        if not all(isinstance(rid, RID) for rid in values):
             raise WrongParameters(
                 detail="the target of a statement is a record, a list of records, or the name of a class"
             )
-        return RecordTarget(tuple(found))
+        return RecordTarget(tuple(values))
 
     # --- statements on records
 
     field_path = Field
-    member_path = Member
-    item_path = Item
-    assignments = _tuple
+    member_path = MemberAccess
+    item_path = Subscript
+    assignments = _collect_children
     set_fields = SetFields
     increment = Increment
-    remove_fields = _several(RemoveFields)
+    remove_fields = _make_sequence_rule(RemoveFields)
     merge = MergeContent
     content = ReplaceContent
-    insert_cluster = _value("cluster")
-    value_row = _tuple
-    create_set = _value("assignments")
-    create_content = _value("content")
-    record_class = _value("class_name")
-    edge_from = _value("source")
-    edge_to = _value("destination")
-    unsafe = _clause("unsafe")
-    polymorphic = _clause("polymorphic")
-    delete = _statement(Delete, "")
-    delete_vertex = _statement(Delete, "VERTEX")
-    delete_edge = _statement(Delete, "EDGE")
-    delete_between = _statement(DeleteEdgesBetween)
-    create_vertex = _statement(CreateVertex)
-    create_edge = _statement(CreateEdge)
+    insert_cluster = _make_value_clause_rule("cluster")
+    value_row = _collect_children
+    create_set = _make_value_clause_rule("assignments")
+    create_content = _make_value_clause_rule("content")
+    record_class = _make_value_clause_rule("class_name")
+    edge_from = _make_value_clause_rule("source")
+    edge_to = _make_value_clause_rule("destination")
+    unsafe = _make_flag_clause_rule("unsafe")
+    polymorphic = _make_flag_clause_rule("polymorphic")
+    delete = _make_statement_rule(Delete, "")
+    delete_vertex = _make_statement_rule(Delete, "VERTEX")
+    delete_edge = _make_statement_rule(Delete, "EDGE")
+    delete_between = _make_statement_rule(DeleteEdgesBetween)
+    create_vertex = _make_statement_rule(CreateVertex)
+    create_edge = _make_statement_rule(CreateEdge)
     truncate_record = Truncate
 
     def assignment(self, path: Expression, *operator_and_value: Any) -> Assignment:
@@ -348,37 +348,39 @@ class SyntaxBuilder:
 
     def insert(self, target: ClassTarget | ClusterTarget, *clauses: Clause) -> Insert:
         if isinstance(target, ClassTarget):
-            return _built(Insert, Clause("class_name", target.name), *clauses)
-        return _built(Insert, Clause("cluster", target.name), *(one for one in clauses if one.field != "cluster"))
+            return _build_node(Insert, Clause("class_name", target.name), *clauses)
+        return _build_node(
+            Insert, Clause("cluster", target.name), *(clause for clause in clauses if clause.field != "cluster")
+        )
 
     def update(self, target: Any, *children: Any) -> Update:
         changes = tuple(child for child in children if not isinstance(child, Clause))
-        return _built(Update, target, changes, *(child for child in children if isinstance(child, Clause)))
+        return _build_node(Update, target, changes, *(child for child in children if isinstance(child, Clause)))
 
     def truncate_class(self, name: str, *clauses: Clause) -> Truncate:
-        return _built(Truncate, ClassTarget(name), *clauses)
+        return _build_node(Truncate, ClassTarget(name), *clauses)
 
     def truncate_cluster(self, name: str, *clauses: Clause) -> Truncate:
-        return _built(Truncate, ClusterTarget(name), *clauses)
+        return _build_node(Truncate, ClusterTarget(name), *clauses)
 
     # --- statements on the schema
 
-    extends = _values("super_classes")
-    abstract = _clause("abstract")
-    not_exists = _clause("if_not_exists")
-    exists = _clause("if_exists")
-    force = _clause("force")
-    linked = _value("linked")
-    attributes = _values("attributes")
-    create_class = _statement(CreateClass)
+    extends = _make_list_clause_rule("super_classes")
+    abstract = _make_flag_clause_rule("abstract")
+    not_exists = _make_flag_clause_rule("if_not_exists")
+    exists = _make_flag_clause_rule("if_exists")
+    force = _make_flag_clause_rule("force")
+    linked = _make_value_clause_rule("linked")
+    attributes = _make_list_clause_rule("attributes")
+    create_class = _make_statement_rule(CreateClass)
     alter_class = AlterClass
-    drop_class = _statement(DropClass)
-    create_property = _statement(CreateProperty)
+    drop_class = _make_statement_rule(DropClass)
+    create_property = _make_statement_rule(CreateProperty)
     alter_property = AlterProperty
-    drop_property = _statement(DropProperty)
+    drop_property = _make_statement_rule(DropProperty)
     alter_cluster = AlterCluster
-    drop_cluster = _statement(DropCluster)
-    drop_index = _statement(DropIndex)
+    drop_cluster = _make_statement_rule(DropCluster)
+    drop_index = _make_statement_rule(DropIndex)
 
     def class_clusters(self, *numbers: Token) -> Clause:
         return Clause("clusters", tuple(map(int, numbers)))
@@ -410,16 +412,16 @@ class SyntaxBuilder:
         return "".join(sign) + str(number.value)
 
     def text_value(self, token: Token) -> str:
-        return _unquoted(token)
+        return _unquote_string(token)
 
     def cluster_id(self, number: Token) -> Clause:
         return Clause("id", int(number))
 
-    create_cluster = _statement(CreateCluster)
+    create_cluster = _make_statement_rule(CreateCluster)
 
     def indexed(self, name: str, *rest: str) -> IndexedField:
         by = [part.upper() for part in rest if isinstance(part, Token)]
-        collate = [lower_case(part) for part in rest if not isinstance(part, Token)]
+        collate = [to_lower_case(part) for part in rest if not isinstance(part, Token)]
         return IndexedField(name, "".join(by), "".join(collate))
 
     def index_on(self, class_name: str, *fields: IndexedField) -> tuple[Clause, Clause]:
@@ -434,7 +436,7 @@ class SyntaxBuilder:
         ignore_nulls = False
         for key, value in metadata.entries:
             if (
-                lower_case(key) != "ignorenullvalues"
+                to_lower_case(key) != "ignorenullvalues"
                 or not isinstance(value, Literal)
                 or not isinstance(value.value, bool)
             ):
@@ -443,39 +445,39 @@ class SyntaxBuilder:
         return Clause("ignore_nulls", ignore_nulls)
 
     def create_index(self, *children: Any) -> CreateIndex:
-        return _built(
-            CreateIndex, *(one for child in children for one in (child if type(child) is tuple else (child,)))
+        return _build_node(
+            CreateIndex, *(part for child in children for part in (child if type(child) is tuple else (child,)))
         )
 
     # --- the console
 
     disconnect = Disconnect
     info = ShowInfo
-    info_class = _info("CLASS")
-    info_property = _info("PROPERTY")
-    info_cluster = _info("CLUSTER")
-    info_index = _info("INDEX")
-    export = _transfer("EXPORT")
-    import_ = _transfer("IMPORT")
-    backup = _transfer("BACKUP")
-    restore = _transfer("RESTORE")
-    check = _transfer("CHECK")
+    info_class = _make_info_rule("CLASS")
+    info_property = _make_info_rule("PROPERTY")
+    info_cluster = _make_info_rule("CLUSTER")
+    info_index = _make_info_rule("INDEX")
+    export = _make_transfer_rule("EXPORT")
+    import_ = _make_transfer_rule("IMPORT")
+    backup = _make_transfer_rule("BACKUP")
+    restore = _make_transfer_rule("RESTORE")
+    check = _make_transfer_rule("CHECK")
     exit = Exit
 
     def connect(self, arguments: Token) -> Connect:
-        return Connect(parse_database("CONNECT", arguments))
+        return Connect(parse_database_address("CONNECT", arguments))
 
     def use(self, name: str) -> Connect:
         return Connect(DatabaseAddress(name))
 
     def create_database(self, arguments: Token) -> CreateDatabase:
-        return CreateDatabase(parse_database("CREATE DATABASE", arguments))
+        return CreateDatabase(parse_database_address("CREATE DATABASE", arguments))
 
     def drop_database(self, arguments: Token | None = None) -> DropDatabase:
-        return DropDatabase(parse_database("DROP DATABASE", arguments) if arguments else None)
+        return DropDatabase(parse_database_address("DROP DATABASE", arguments) if arguments else None)
 
-    def listing(self, what: Token) -> Listing:
-        return Listing("CLUSTERS" if what.upper() == "COLLECTIONS" else what.upper())
+    def listing(self, subject: Token) -> ListStatement:
+        return ListStatement("CLUSTERS" if subject.upper() == "COLLECTIONS" else subject.upper())
 
     def browse_class(self, name: str, limit: Token | None = None) -> Browse:
         return Browse(ClassTarget(name), None if limit is None else int(limit))
@@ -489,11 +491,11 @@ class SyntaxBuilder:
     def display_record(self, number: Token) -> DisplayRecord:
         return DisplayRecord(int(number))
 
-    def setting(self, name: str, value: str | None) -> Setting:
-        return Setting(lower_case(name), value or "")
+    def setting(self, name: str, value: str | None) -> SetSetting:
+        return SetSetting(to_lower_case(name), value or "")
 
     def show_setting(self, name: str) -> ShowSetting:
-        return ShowSetting(lower_case(name))
+        return ShowSetting(to_lower_case(name))
 
     def help(self, topic: str = "") -> Help:
         return Help(" ".join(topic.upper().split()))
@@ -505,11 +507,11 @@ class SyntaxBuilder:
     between = Between
     is_null = IsNull
     is_defined = IsDefined
-    member = Member
-    item = Item
+    member = MemberAccess
+    item = Subscript
     field = Field
     subquery = Subquery
-    arguments = _tuple
+    arguments = _collect_children
 
     def or_(self, *operands: Expression) -> Expression:
         return operands[0] if len(operands) == 1 else Or(operands)
@@ -524,7 +526,7 @@ class SyntaxBuilder:
         return IsDefined(operand, negated=True)
 
     def compare(self, left: Expression, operator: Token, right: Expression) -> Comparison:
-        return Comparison(Comparator(_SPELLINGS.get(operator, str(operator))), left, right)
+        return Comparison(Comparator(_OPERATOR_ALIASES.get(operator, str(operator))), left, right)
 
     def compare_word(self, left: Expression, operator: Token, right: Expression) -> Comparison | ContainsWhere:
         comparator = Comparator(operator.upper())
@@ -547,20 +549,20 @@ class SyntaxBuilder:
     def signed(self, sign: Token, operand: Expression) -> Expression:
         return Negative(operand) if sign == "-" else operand
 
-    def attribute_member(self, base: Expression, name: Token) -> Member:
-        return Member(base, lower_case(name))
+    def attribute_member(self, base: Expression, name: Token) -> MemberAccess:
+        return MemberAccess(base, to_lower_case(name))
 
     def attribute_field(self, name: Token) -> Field:
-        return Field(lower_case(name))
+        return Field(to_lower_case(name))
 
-    def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> Method:
-        return Method(base, name, arguments)
+    def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> MethodCall:
+        return MethodCall(base, name, arguments)
 
-    def call(self, name: str, arguments: tuple[Expression, ...] = ()) -> Call:
-        return Call(name, arguments)
+    def call(self, name: str, arguments: tuple[Expression, ...] = ()) -> FunctionCall:
+        return FunctionCall(name, arguments)
 
     def text(self, token: Token) -> Literal:
-        return Literal(_unquoted(token))
+        return Literal(_unquote_string(token))
 
     def null(self) -> Literal:
         return Literal(None)
@@ -572,22 +574,22 @@ class SyntaxBuilder:
         return Literal(False)
 
     def integer(self, token: Token) -> Literal:
-        return Literal(_whole(token))
+        return Literal(_parse_integer(token))
 
     def decimal(self, token: Token) -> Literal:
-        return Literal(_real(token))
+        return Literal(_parse_float(token))
 
     def rid(self, token: Token) -> Literal:
         return Literal(RID.parse(token))
 
     def named_parameter(self, token: Token) -> Expression:
-        return self._parameters.named(token[1:])
+        return self._parameters.bind_named(token[1:])
 
     def next_parameter(self) -> Expression:
-        return self._parameters.following()
+        return self._parameters.bind_next_positional()
 
     def entry(self, key: Token, value: Expression) -> tuple[str, Expression]:
-        return _unquoted(key) if key.type in ("STRING", "QUOTED") else str(key), value
+        return _unquote_string(key) if key.type in ("STRING", "QUOTED") else str(key), value
 
-    list = _several(ListLiteral)
-    map = _several(MapLiteral)
+    list = _make_sequence_rule(ListLiteral)
+    map = _make_sequence_rule(MapLiteral)

@@ -20,18 +20,18 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any, TypeAlias
 
-from quiesce._native import Pattern
 from quiesce.errors import QuiesceError, UnfitValue
-from quiesce.patterns import CONSOLE_BYTES, compile_pattern
 from quiesce.records import RID, Float, Long
-from quiesce.unicode import lower_case
+from quiesce.unicode import to_lower_case
+from quiesce_core._native import Pattern
+from quiesce_core.schema.patterns import CONSOLE_BYTES, compile_pattern
 
 # The types of numbers, narrowest first.
 INTEGER, LONG, FLOAT, DOUBLE, DECIMAL = range(5)
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 _DATE_FORMATS = ("%Y-%m-%d %H:%M:%S", "%Y-%m-%d")
-_WHOLE = re.compile(r"[+-]?\d{1,20}\Z")
+_INTEGER_TEXT = re.compile(r"[+-]?\d{1,20}\Z")
 
 
 def is_number(value: object) -> bool:
@@ -44,12 +44,12 @@ def is_collection(value: object) -> bool:
     return isinstance(value, list | set | frozenset | tuple) and not isinstance(value, RID)
 
 
-def items_of(value: Any) -> list[Any]:
+def list_items(value: Any) -> list[Any]:
     """Return the items of a collection. The items of a set are sorted, so that their order is always the same."""
-    return sorted(value, key=order_key) if isinstance(value, set | frozenset) else list(value)
+    return sorted(value, key=make_sort_key) if isinstance(value, set | frozenset) else list(value)
 
 
-def number_kind(value: Any) -> int:
+def get_number_type(value: Any) -> int:
     """Return the type of a number. An integer that is too large for a LONG counts as a DECIMAL."""
     if isinstance(value, Decimal):
         return DECIMAL
@@ -63,65 +63,65 @@ def number_kind(value: Any) -> int:
 # --- equality and order
 
 
-def equal(left: Any, right: Any) -> bool:
+def are_equal(left: Any, right: Any) -> bool:
     """Return whether `left = right`. Null is not equal to anything, not even to null."""
     if left is None or right is None:
         return False
     if is_number(left) and is_number(right):
-        one, other = _comparable(left, right)
-        return bool(one == other)
-    right = convert_like(right, left)
+        left_number, right_number = _promote_numbers(left, right)
+        return bool(left_number == right_number)
+    right = convert_to_type_of(right, left)
     if right is None:
         return False
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     if is_collection(left) and is_collection(right):
-        return _equal_collections(left, right)
+        return _are_equal_collections(left, right)
     return bool(left == right)
 
 
-def _equal_collections(left: Any, right: Any) -> bool:
+def _are_equal_collections(left: Any, right: Any) -> bool:
     if isinstance(left, set | frozenset) or isinstance(right, set | frozenset):
-        return len(left) == len(right) and all(any(same(a, b) for b in right) for a in left)
-    return len(left) == len(right) and all(same(a, b) for a, b in zip(left, right, strict=True))
+        return len(left) == len(right) and all(any(are_equal_or_both_null(a, b) for b in right) for a in left)
+    return len(left) == len(right) and all(are_equal_or_both_null(a, b) for a, b in zip(left, right, strict=True))
 
 
-def same(left: Any, right: Any) -> bool:
+def are_equal_or_both_null(left: Any, right: Any) -> bool:
     """Return whether two items are equal. Here, null equals null."""
-    return equal(left, right) or (left is None and right is None)
+    return are_equal(left, right) or (left is None and right is None)
 
 
-def compare(left: Any, right: Any) -> int | None:
+def compare_values(left: Any, right: Any) -> int | None:
     """Return -1, 0 or 1, or None if the values have no order. Null has no order with any value."""
     if left is None or right is None:
         return None
     if is_number(left) and is_number(right):
-        left, right = _comparable(left, right)
+        left, right = _promote_numbers(left, right)
     else:
-        right = convert_like(right, left)
+        right = convert_to_type_of(right, left)
         if right is None or not (isinstance(left, str | bool | RID | date | bytes) or is_number(left)):
             return None
     if isinstance(left, str):
-        left, right = _utf16(left), _utf16(right)
+        left, right = _encode_utf16(left), _encode_utf16(right)
     return int(left > right) - int(left < right)
 
 
-def _utf16(text: str) -> bytes:
+def _encode_utf16(text: str) -> bytes:
     """Return the text in UTF-16, so that texts are ordered by UTF-16 units as in Java."""
     return text.encode("utf-16-be", "surrogatepass")
 
 
-def _comparable(left: Any, right: Any) -> tuple[Any, Any]:
-    kinds = number_kind(left), number_kind(right)
+def _promote_numbers(left: Any, right: Any) -> tuple[Any, Any]:
+    kinds = get_number_type(left), get_number_type(right)
     if FLOAT in kinds and max(kinds) == FLOAT:
         # An integer compared with a FLOAT is converted to a FLOAT, and loses the digits that 32 bits cannot hold.
-        return as_float(left), as_float(right)
+        return to_float32(left), to_float32(right)
     if DOUBLE in kinds and max(kinds) == DOUBLE:
         return float(left), float(right)
     return left, right
 
 
-def as_float(value: float) -> float:
+def to_float32(value: float) -> float:
     """Round a number to a 32-bit float."""
     try:
         return float(Float(value))
@@ -129,49 +129,49 @@ def as_float(value: float) -> float:
         return math.copysign(math.inf, value)
 
 
-def convert_like(value: Any, like_value: Any) -> Any:
+def convert_to_type_of(value: Any, reference: Any) -> Any:
     """Convert a value to the type of another value. Return None if that is impossible."""
-    if isinstance(like_value, str):
-        return value if isinstance(value, str) else text_of(value)
-    if isinstance(like_value, bool):
-        return _boolean(value)
-    if is_number(like_value):
-        return _number(value, like_value)
-    if isinstance(like_value, datetime):
-        return moment(value)
-    if isinstance(like_value, date):
-        found = moment(value)
-        return None if found is None else found if isinstance(value, datetime) else found.date()
-    if isinstance(like_value, RID):
-        return rid_of(value)
-    if is_collection(like_value):
+    if isinstance(reference, str):
+        return value if isinstance(value, str) else to_text(value)
+    if isinstance(reference, bool):
+        return _coerce_to_boolean(value)
+    if is_number(reference):
+        return _coerce_to_number(value, reference)
+    if isinstance(reference, datetime):
+        return to_datetime(value)
+    if isinstance(reference, date):
+        timestamp = to_datetime(value)
+        return None if timestamp is None else timestamp if isinstance(value, datetime) else timestamp.date()
+    if isinstance(reference, RID):
+        return to_rid(value)
+    if is_collection(reference):
         return value if is_collection(value) else [value]
-    return value if type(value) is type(like_value) or isinstance(value, Mapping) else None
+    return value if type(value) is type(reference) or isinstance(value, Mapping) else None
 
 
-def _boolean(value: Any) -> bool | None:
+def _coerce_to_boolean(value: Any) -> bool | None:
     if isinstance(value, bool):
         return value
     if isinstance(value, str):
-        return {"true": True, "false": False}.get(lower_case(value))
+        return {"true": True, "false": False}.get(to_lower_case(value))
     return bool(value != 0) if is_number(value) else None
 
 
-def _number(value: Any, like_value: Any) -> Any:
+def _coerce_to_number(value: Any, reference: Any) -> Any:
     if is_number(value):
         return value
     if not isinstance(value, str):
         return None
     try:
-        kind = number_kind(like_value)
+        kind = get_number_type(reference)
         if kind in (INTEGER, LONG):
-            return int(value) if _WHOLE.match(value) else None
+            return int(value) if _INTEGER_TEXT.match(value) else None
         return {FLOAT: Float, DOUBLE: float, DECIMAL: Decimal}[kind](value)
     except (ValueError, ArithmeticError):
         return None
 
 
-def moment(value: Any) -> datetime | None:
+def to_datetime(value: Any) -> datetime | None:
     """Convert a value to a point in time in UTC.
 
     A date becomes its midnight, and a number counts milliseconds since 1970.
@@ -181,9 +181,9 @@ def moment(value: Any) -> datetime | None:
     if isinstance(value, date):
         return datetime(value.year, value.month, value.day, tzinfo=UTC)
     if isinstance(value, str):
-        for form in _DATE_FORMATS:
+        for date_format in _DATE_FORMATS:
             try:
-                return datetime.strptime(value, form).replace(tzinfo=UTC)
+                return datetime.strptime(value, date_format).replace(tzinfo=UTC)
             except ValueError:
                 continue
         return None
@@ -193,7 +193,7 @@ def moment(value: Any) -> datetime | None:
         return None
 
 
-def rid_of(value: Any) -> RID | None:
+def to_rid(value: Any) -> RID | None:
     """Return the record id of a record, or of a text that contains one. Return None for other values."""
     if isinstance(value, RID):
         return value
@@ -202,11 +202,11 @@ def rid_of(value: Any) -> RID | None:
             return RID.parse(value.strip())
         except QuiesceError:
             return None
-    own = getattr(value, "rid", None)
-    return own if isinstance(own, RID) else None
+    rid = getattr(value, "rid", None)
+    return rid if isinstance(rid, RID) else None
 
 
-def order_key(value: Any) -> tuple[Any, ...]:
+def make_sort_key(value: Any) -> tuple[Any, ...]:
     """Return the sort key of a value for ORDER BY: null first, then booleans, numbers, texts and other values."""
     if value is None:
         return (0,)
@@ -215,9 +215,9 @@ def order_key(value: Any) -> tuple[Any, ...]:
     if is_number(value):
         return (2, value)
     if isinstance(value, str):
-        return (3, collation_key(value))
+        return (3, make_collation_key(value))
     if isinstance(value, date):
-        return (4, moment(value))
+        return (4, to_datetime(value))
     if isinstance(value, RID):
         return (5, value)
     return (6,)
@@ -225,24 +225,24 @@ def order_key(value: Any) -> tuple[Any, ...]:
 
 # --- texts
 
-_REGEX_OWN = re.compile(r"[][\\{}()|*+$^.]")
+_REGEX_METACHARACTERS = re.compile(r"[][\\{}()|*+$^.]")
 
 
-def like(value: Any, pattern: Any) -> bool:
+def matches_like_pattern(value: Any, pattern: Any) -> bool:
     """Return whether `value LIKE pattern`. % matches any text, ? matches any character, and case is ignored."""
     if value is None or pattern is None or is_collection(value) or is_collection(pattern):
         return False
-    subject, wanted = text_of(value), text_of(pattern)
-    return bool(subject) and bool(wanted) and _like(wanted).matches(lower_case(subject))
+    subject, pattern_text = to_text(value), to_text(pattern)
+    return bool(subject) and bool(pattern_text) and _compile_like_pattern(pattern_text).matches(to_lower_case(subject))
 
 
 @lru_cache(64)
-def _like(wanted: str) -> Pattern:
-    quoted = _REGEX_OWN.sub(r"\\\g<0>", lower_case(wanted))
-    return pattern_of(quoted.replace("%", ".*").replace("?", "."))
+def _compile_like_pattern(pattern: str) -> Pattern:
+    quoted = _REGEX_METACHARACTERS.sub(r"\\\g<0>", to_lower_case(pattern))
+    return compile_regex(quoted.replace("%", ".*").replace("?", "."))
 
 
-def pattern_of(text: str) -> Pattern:
+def compile_regex(text: str) -> Pattern:
     """Compile a regular expression.
 
     Raises:
@@ -254,7 +254,7 @@ def pattern_of(text: str) -> Pattern:
         raise UnfitValue(detail=f"the regular expression `{text}` cannot be used: {error}") from None
 
 
-def text_of(value: Any) -> str:
+def to_text(value: Any) -> str:
     """Return a value as text, in the format of Java's toString."""
     if isinstance(value, str):
         return value
@@ -263,34 +263,34 @@ def text_of(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, Float):
-        return _java(value, value.shortest())
+        return _format_java_float(value, value.format_shortest())
     if isinstance(value, float):
-        return _java(value, repr(value))
+        return _format_java_float(value, repr(value))
     if isinstance(value, date):
         return f"{value:%Y-%m-%d %H:%M:%S}" if isinstance(value, datetime) else f"{value:%Y-%m-%d} 00:00:00"
     if isinstance(value, RID):
         return str(value)
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}={text_of(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{key}={to_text(item)}" for key, item in value.items()) + "}"
     if is_collection(value):
-        return "[" + ", ".join(map(text_of, value)) + "]"
+        return "[" + ", ".join(map(to_text, value)) + "]"
     return str(value)
 
 
-def _java(value: float, shortest: str) -> str:
+def _format_java_float(value: float, shortest: str) -> str:
     """Return a float in the format of Double.toString: with an exponent below 10^-3 and from 10^7."""
     if value == 0 or not math.isfinite(value):
         return {"inf": "Infinity", "-inf": "-Infinity", "nan": "NaN"}.get(str(float(value)), str(float(value)))
     sign, digits, exponent = Decimal(shortest).normalize().as_tuple()
     text = "".join(map(str, digits))
     point = len(text) + int(exponent)
-    front = "-" if sign else ""
+    prefix = "-" if sign else ""
     if -3 < point <= 7:
         if point <= 0:
-            return f"{front}0.{'0' * -point}{text}"
+            return f"{prefix}0.{'0' * -point}{text}"
         text = text.ljust(point, "0")
-        return f"{front}{text[:point]}.{text[point:] or '0'}"
-    return f"{front}{text[0]}.{text[1:] or '0'}E{point - 1}"
+        return f"{prefix}{text[:point]}.{text[point:] or '0'}"
+    return f"{prefix}{text[0]}.{text[1:] or '0'}E{point - 1}"
 
 
 # --- the order of texts
@@ -303,33 +303,33 @@ _SECONDARY = (
     "-\u00ad\u2010\u2011\u2012\u2013\u2014\u2015"
 )
 _EXPANSIONS = {"æ": "ae", "Æ": "AE", "œ": "oe", "Œ": "OE", "þ": "th", "Þ": "TH", "ß": "ss"}
-_FIRST = {character: place for place, character in enumerate(_PRIMARY)}
-_SECOND = {character: place + 1 for place, character in enumerate(_SECONDARY)}
-_OTHERS = 1 << 10
-_ENTITY = str.maketrans(_EXPANSIONS)
+_PRIMARY_WEIGHTS = {character: index for index, character in enumerate(_PRIMARY)}
+_SECONDARY_WEIGHTS = {character: index + 1 for index, character in enumerate(_SECONDARY)}
+_UNLISTED_WEIGHT_BASE = 1 << 10
+_EXPANSION_TABLE = str.maketrans(_EXPANSIONS)
 
 CollationKey: TypeAlias = tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]
 
 
-def collation_key(text: str) -> CollationKey:
+def make_collation_key(text: str) -> CollationKey:
     """Return a sort key with the order of the collator. Texts that the collator treats as equal have equal keys."""
-    first: list[int] = []
-    second: list[int] = []
-    third: list[int] = []
-    for character in unicodedata.normalize("NFD", text).translate(_ENTITY):
-        accent = _SECOND.get(character)
+    primary: list[int] = []
+    secondary: list[int] = []
+    tertiary: list[int] = []
+    for character in unicodedata.normalize("NFD", text).translate(_EXPANSION_TABLE):
+        accent = _SECONDARY_WEIGHTS.get(character)
         if accent is not None:
-            second.append(accent)
+            secondary.append(accent)
             continue
         category = unicodedata.category(character)
         if category == "Cc":
             continue
         if category == "Mn":
-            second.append(_OTHERS + ord(character))
+            secondary.append(_UNLISTED_WEIGHT_BASE + ord(character))
             continue
-        lower = lower_case(character)
-        known = _FIRST.get(lower)
-        first.append(_OTHERS + ord(character) if known is None else known)
-        second.append(0)
-        third.append(int(known is not None and lower != character))
-    return tuple(first), tuple(second), tuple(third)
+        lower = to_lower_case(character)
+        weight = _PRIMARY_WEIGHTS.get(lower)
+        primary.append(_UNLISTED_WEIGHT_BASE + ord(character) if weight is None else weight)
+        secondary.append(0)
+        tertiary.append(int(weight is not None and lower != character))
+    return tuple(primary), tuple(secondary), tuple(tertiary)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.deaths.case import (
+from tests.deaths.crash_case import (
     COORDINATOR,
     DEGRADED,
     DRILL,
@@ -27,12 +27,11 @@ from tests.deaths.case import (
     RETENTION,
     STOPPED,
     TWICE,
-    Case,
-    Dealer,
-    Result,
+    CrashCase,
+    CrashInjector,
+    CrashResult,
 )
-from tests.deaths.field import Field, Wrong
-from tests.deaths.points import (
+from tests.deaths.crash_points import (
     DEGRADED_POINTS,
     DRILL_POINTS,
     NODE_POINTS,
@@ -41,49 +40,53 @@ from tests.deaths.points import (
     move_points,
     second_death_points,
 )
-from tests.deaths.storm import Storm
+from tests.deaths.harness import CrashHarness, InvariantViolated
+from tests.deaths.random_crashes import RandomCrashes
 from tests.scenarios.cluster import use_test_certificate
 
 PREFERRED = 2
 
 
-def all_cases() -> list[Case]:
+def all_cases() -> list[CrashCase]:
     """Return every death that there is."""
     return [
-        *(Case(point, COORDINATOR) for point in coordinator_points()),
-        *(Case(point, victim) for point in coordinator_points() for victim in (*STOPPED, REPLACED)),
-        *(Case(point, TWICE) for point in second_death_points()),
-        *(Case(point, MOVING) for point in move_points()),
-        *(Case(point, DEGRADED) for point in DEGRADED_POINTS),
-        *(Case(point, REPLICA) for point in coordinator_points()),
-        *(Case(point, ITSELF) for point in NODE_POINTS),
-        *(Case(point, RETENTION) for point in RETENTION_POINTS),
-        *(Case(point, DRILL) for point in DRILL_POINTS),
+        *(CrashCase(point, COORDINATOR) for point in coordinator_points()),
+        *(CrashCase(point, victim) for point in coordinator_points() for victim in (*STOPPED, REPLACED)),
+        *(CrashCase(point, TWICE) for point in second_death_points()),
+        *(CrashCase(point, MOVING) for point in move_points()),
+        *(CrashCase(point, DEGRADED) for point in DEGRADED_POINTS),
+        *(CrashCase(point, REPLICA) for point in coordinator_points()),
+        *(CrashCase(point, ITSELF) for point in NODE_POINTS),
+        *(CrashCase(point, RETENTION) for point in RETENTION_POINTS),
+        *(CrashCase(point, DRILL) for point in DRILL_POINTS),
     ]
 
 
-def _run(cases: list[Case]) -> Iterator[Result | str]:
+def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
     with tempfile.TemporaryDirectory(prefix="deaths-") as directory:
         scratch = Path(directory)
-        with Field(scratch, coordinators=2, prefer=PREFERRED) as field:
-            dealer = Dealer(field, PREFERRED, scratch)
+        with CrashHarness(scratch, coordinators=2, prefer=PREFERRED) as field:
+            dealer = CrashInjector(field, PREFERRED, scratch)
             for case in cases:
                 try:
                     yield dealer.deal(case)
-                except (Wrong, TimeoutError, AssertionError) as error:
+                except (InvariantViolated, TimeoutError, AssertionError) as error:
                     yield f"{case.victim} at {case.point}: {error}\n{field.last_words()}"
                     return
 
 
 def _storm(deaths: int, seed: int) -> int:
     print(f"storm: {deaths} deaths, seed {seed}", flush=True)
-    with tempfile.TemporaryDirectory(prefix="storm-") as directory, Field(Path(directory), coordinators=2) as field:
-        storm = Storm(field, random.Random(seed))
+    with (
+        tempfile.TemporaryDirectory(prefix="storm-") as directory,
+        CrashHarness(Path(directory), coordinators=2) as field,
+    ):
+        storm = RandomCrashes(field, random.Random(seed))
         try:
             for rest in storm.rage(deaths):
                 jobs = ", ".join(f"{count} {state}" for state, count in sorted(rest.jobs.items()))
                 print(f"{rest.deaths} deaths: {jobs}, {rest.snapshots} snapshots; {rest.rest_s:.0f} s", flush=True)
-        except (Wrong, TimeoutError, AssertionError) as error:
+        except (InvariantViolated, TimeoutError, AssertionError) as error:
             print(f"WRONG: {error}\n{field.last_words()}", flush=True)
             return 1
         dealt = ", ".join(f"{count} of a {name}" for name, count in sorted(storm.dealt.items()))

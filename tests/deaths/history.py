@@ -10,11 +10,11 @@ from pathlib import Path
 from quiesce import RID, Client
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.records import create, update
-from quiesce.repository import SegmentReader, open_repository, verify_snapshot
-from quiesce.snapshot.manifest import Manifest
-from quiesce.snapshot.pages import DATABASE_PAGE
+from quiesce_core.repository import SegmentReader, open_repository, verify_snapshot
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import DATABASE_PAGE
 from tests.scenarios.people import DATABASE, person
-from tests.unit.quiesce.snapshot.reference import decode_segment
+from tests.unit.quiesce_core.snapshot.reference import decode_segment
 
 
 @dataclass(eq=False)

@@ -7,11 +7,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.interop.engine import Engine
-from tests.interop.files import exports
-from tests.interop.jars import NoEngine
-from tests.interop.passage import Passages
-from tests.interop.table import page
+from tests.interop.engine import OrientDbEngine
+from tests.interop.export_files import find_export_files
+from tests.interop.jars import EngineUnavailable
+from tests.interop.report import render_page
+from tests.interop.round_trip import RoundTripRunner
 from tests.paths import ROOT
 from tests.scenarios.cluster import Cluster
 
@@ -24,14 +24,14 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="quiesce-interop-") as name:
         folder = Path(name)
         try:
-            engine = Engine(folder / "orientdb")
-        except NoEngine as error:
+            engine = OrientDbEngine(folder / "orientdb")
+        except EngineUnavailable as error:
             print(f"not run: {error}", file=sys.stderr)
             return 0
         found = []
         with engine, Cluster(folder / "cluster") as cluster:
-            passages = Passages(cluster, engine, folder)
-            for path in arguments.files or exports():
+            passages = RoundTripRunner(cluster, engine, folder)
+            for path in arguments.files or find_export_files():
                 passage = passages.file(path)
                 found.append(passage)
                 state = "whole" if passage.whole else "NOT WHOLE"
@@ -42,7 +42,7 @@ def main() -> int:
                     print(f"  {one}")
                 if passage.refused:
                     print(f"  refused: {passage.refused}")
-        arguments.table.write_text(page(found, engine.version))
+        arguments.table.write_text(render_page(found, engine.version))
     return 0 if all(one.whole for one in found) else 1
 
 

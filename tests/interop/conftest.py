@@ -6,23 +6,23 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.interop.engine import Engine
-from tests.interop.jars import NoEngine
-from tests.interop.passage import Passages
+from tests.interop.engine import OrientDbEngine
+from tests.interop.jars import EngineUnavailable
+from tests.interop.round_trip import RoundTripRunner
 from tests.scenarios.cluster import Cluster
 
 
 @pytest.fixture(scope="session")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OrientDbEngine]:
     try:
-        running = Engine(tmp_path_factory.mktemp("orientdb"))
-    except NoEngine as error:
+        running = OrientDbEngine(tmp_path_factory.mktemp("orientdb"))
+    except EngineUnavailable as error:
         pytest.skip(str(error))
     with running:
         yield running
 
 
 @pytest.fixture(scope="session")
-def passages(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Passages]:
+def passages(engine: OrientDbEngine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RoundTripRunner]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield Passages(cluster, engine, tmp_path_factory.mktemp("files"))
+        yield RoundTripRunner(cluster, engine, tmp_path_factory.mktemp("files"))

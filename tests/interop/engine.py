@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Self
 
-from tests.interop.jars import Jars, jars
+from tests.interop.jars import Jars, fetch_jars
 
 # On a machine under load the JVM alone takes many seconds to start.
 START_S = 60
@@ -51,7 +51,7 @@ class EngineHung(Exception):
 
 
 @dataclass(slots=True)
-class Answer:
+class EngineResponse:
     """What came back: the engine's own messages, and rows of SQL.
 
     A row is {"rid", "version", "class", "fields": {name: {"type", "value"}}};
@@ -63,7 +63,7 @@ class Answer:
     rows: list[dict[str, Any]] = field(default_factory=list)
 
 
-class Engine:
+class OrientDbEngine:
     """OrientDB in a JVM of its own, with its databases below `directory`.
 
     A context manager. Every call has a deadline, in seconds, behind which the process is killed. Raises EngineFailed,
@@ -72,7 +72,7 @@ class Engine:
 
     def __init__(self, directory: Path, *, version: str | None = None, heap_mb: int = 1024) -> None:
         """Raises NoEngine where OrientDB cannot run here."""
-        self.jars: Jars = jars(version)
+        self.jars: Jars = fetch_jars(version)
         directory.mkdir(parents=True, exist_ok=True)
         command = [self.jars.java, f"-Xmx{heap_mb}m", *(f"-D{one}" for one in _SETTINGS)]
         command += [f"--add-opens=java.base/{one}=ALL-UNNAMED" for one in _OPENED]
@@ -161,7 +161,7 @@ class Engine:
             with contextlib.suppress(EngineFailed, EngineHung):
                 self.drop(name)
 
-    def _ask(self, timeout_s: float, **request: object) -> Answer:
+    def _ask(self, timeout_s: float, **request: object) -> EngineResponse:
         assert self._process.stdin
         try:
             self._process.stdin.write(json.dumps(request) + "\n")
@@ -170,8 +170,8 @@ class Engine:
             raise EngineHung(f"OrientDB has ended: {self.log[-2_000:]}") from error
         return self._await_answer(timeout_s)
 
-    def _await_answer(self, timeout_s: float) -> Answer:
-        answer = Answer()
+    def _await_answer(self, timeout_s: float) -> EngineResponse:
+        answer = EngineResponse()
         said: list[str] = []
         deadline = time.monotonic() + timeout_s
         while True:

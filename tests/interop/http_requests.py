@@ -150,7 +150,7 @@ writes this page.
 """
 
 
-def page(answers: Iterable[tuple[tuple[str, str, Any, dict[str, str]], int, int, str]]) -> str:
+def render_page(answers: Iterable[tuple[tuple[str, str, Any, dict[str, str]], int, int, str]]) -> str:
     """Return the page from requests, the status of OrientDB, that of Quiesce, and the reason of a difference."""
     rows = []
     for (method, path, body, headers), theirs, ours, reason in answers:

@@ -16,7 +16,7 @@ NEWEST = "3.2.49"
 FETCH_S = 600
 
 
-class NoEngine(Exception):
+class EngineUnavailable(Exception):
     """This machine cannot run OrientDB; the message says what is missing."""
 
 
@@ -34,17 +34,19 @@ def default_version() -> str:
     return os.environ.get("ORIENTDB_VERSION") or NEWEST
 
 
-def jars(version: str | None = None) -> Jars:
+def fetch_jars(version: str | None = None) -> Jars:
     """Return the jars of a version, after fetching and building what is not there yet.
 
     Raises:
-        NoEngine: there is no Java with a compiler, no Maven, or no way to Maven Central.
+        EngineUnavailable: there is no Java with a compiler, no Maven, or no way to Maven Central.
     """
     version = version or default_version()
     programs = {name: shutil.which(name) for name in ("java", "javac", "mvn")}
     missing = [name for name, path in programs.items() if path is None]
     if missing:
-        raise NoEngine(f"{' and '.join(missing)} not found: the real OrientDB needs a JDK (17 or later) and Maven")
+        raise EngineUnavailable(
+            f"{' and '.join(missing)} not found: the real OrientDB needs a JDK (17 or later) and Maven"
+        )
     output = BUILD / version
     output.mkdir(parents=True, exist_ok=True)
     # Several test processes may need them at the same time.
@@ -64,11 +66,11 @@ def _build(maven: str, version: str, output: Path) -> None:
     try:
         ended = subprocess.run(command, capture_output=True, text=True, timeout=FETCH_S, check=False)
     except subprocess.TimeoutExpired as error:
-        raise NoEngine(f"Maven did not end within {FETCH_S} s") from error
+        raise EngineUnavailable(f"Maven did not end within {FETCH_S} s") from error
     if ended.returncode:
         said = (ended.stdout + ended.stderr).strip()
         # A compilation error is a bug in these tests. Without a network, the test is skipped.
         if "COMPILATION ERROR" in said:
             raise RuntimeError(said[-4_000:])
-        raise NoEngine(f"Maven cannot fetch OrientDB {version}: {said[-1_000:]}")
+        raise EngineUnavailable(f"Maven cannot fetch OrientDB {version}: {said[-1_000:]}")
     built.touch()

@@ -8,27 +8,27 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any, get_args
 
-from quiesce.cli.console.session import ConsoleSession
 from quiesce.records import RID, Byte, Document, Float, Long, Short
 from quiesce.sql.parser import Statement
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update
-from quiesce.sql.values import is_collection, text_of
+from quiesce.sql.values import is_collection, to_text
+from quiesce_tools.cli.console.session import ConsoleSession
 
 # Rows, each as text; or how many records were changed.
 Outcome = list[str] | int
 
 
-def ours(statement: Statement, session: ConsoleSession) -> Outcome:
+def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
     """Carry out a statement; of queries return the rows, of changes the count, of a changed schema nothing."""
     if isinstance(statement, Select):
-        return [_text(_plain_row(row)) for row in session.client.query(session.name, statement)]
-    result = session.client.command(session.name, statement)  # type: ignore[arg-type]
+        return [_text(_plain_row(row)) for row in session.client.query(session.database_name, statement)]
+    result = session.client.command(session.database_name, statement)  # type: ignore[arg-type]
     return [] if isinstance(statement, get_args(SchemaStatement)) else result.count
 
 
-def theirs(statement: Statement, rows: list[dict[str, Any]]) -> Outcome:
+def run_on_orientdb(statement: Statement, rows: list[dict[str, Any]]) -> Outcome:
     """Return what the engine gave for a statement, in the same form."""
     if isinstance(statement, Select):
         return [_text(_engine_row(row)) for row in rows]
@@ -39,7 +39,7 @@ def theirs(statement: Statement, rows: list[dict[str, Any]]) -> Outcome:
     return len(rows)
 
 
-def without_order(outcome: Outcome) -> Outcome:
+def normalize_order(outcome: Outcome) -> Outcome:
     """Return rows with sorted lists, because the edges of a vertex and the items of a set have no fixed order."""
     return outcome if isinstance(outcome, int) else [_text(_sorted(json.loads(row))) for row in outcome]
 
@@ -72,10 +72,10 @@ def _typed(value: Any) -> list[Any]:
         return ["NULL" if value is None else "BOOLEAN", value]
     for kind, name in ((Byte, "BYTE"), (Short, "SHORT"), (Long, "LONG"), (Float, "FLOAT")):
         if isinstance(value, kind):
-            return [name, text_of(value)]
+            return [name, to_text(value)]
     if isinstance(value, int | float | Decimal):
         name = "INTEGER" if isinstance(value, int) else "DOUBLE" if isinstance(value, float) else "DECIMAL"
-        return [name, text_of(value)]
+        return [name, to_text(value)]
     if isinstance(value, date):
         moment = value if isinstance(value, datetime) else datetime(value.year, value.month, value.day, tzinfo=UTC)
         return ["DATETIME", int(moment.timestamp() * 1000)]

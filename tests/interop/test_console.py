@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.cli.console.session import ConsoleSession
 from quiesce.client import AsyncClient
-from quiesce.orientdb import import_export
-from quiesce.sql.parser import parse, statements
+from quiesce.sql.parser import parse_statement, split_script
 from quiesce.sql.syntax import Select
-from tests.interop.engine import Engine
-from tests.interop.sql_rows import ours, theirs, without_order
+from quiesce_core.orientdb import import_database
+from quiesce_tools.cli.console.session import ConsoleSession
+from tests.interop.engine import OrientDbEngine
+from tests.interop.sql_rows import normalize_order, run_on_orientdb, run_on_quiesce
 from tests.paths import EXAMPLES
 from tests.scenarios.cluster import Cluster
 
@@ -24,27 +24,27 @@ WORLD = EXAMPLES / "world-3.2.34.json.gz"
 
 
 @pytest.mark.timeout(600)
-async def test_statements_give_the_rows_of_the_real_engine(engine: Engine, tmp_path: Path) -> None:
+async def test_statements_give_the_rows_of_the_real_engine(engine: OrientDbEngine, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", size=1) as cluster, engine.database("world") as world:
         engine.import_file(world, WORLD, "-preserveRids=true")
         async with AsyncClient(cluster.addresses, timeout_s=30) as client:
-            await import_export(client, WORLD, "world")
+            await import_database(client, WORLD, "world")
         with cluster.client(timeout_s=30) as blocking:
             session = ConsoleSession(blocking, cluster.addresses, "", database="world")
             differences = compare(engine, world, session)
     assert differences == []
 
 
-def compare(engine: Engine, world: str, session: ConsoleSession) -> list[str]:
+def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list[str]:
     """Run each statement on both sides; return where they differ."""
     differences = []
-    pieces = list(statements(STATEMENTS.read_text(encoding="utf-8")))
+    pieces = list(split_script(STATEMENTS.read_text(encoding="utf-8")))
     assert len(pieces) >= 50
     for piece in pieces:
-        statement = parse(piece.text)
-        expected, found = theirs(statement, engine.sql(world, piece.text)), ours(statement, session)
+        statement = parse_statement(piece.text)
+        expected, found = run_on_orientdb(statement, engine.sql(world, piece.text)), run_on_quiesce(statement, session)
         if _OF_NO_ORDER.search(piece.text):
-            expected, found = without_order(expected), without_order(found)
+            expected, found = normalize_order(expected), normalize_order(found)
         if isinstance(statement, Select) and not statement.order_by:
             # In any order.
             expected, found = sorted(expected), sorted(found)  # type: ignore[arg-type]

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.interop import jars
-from tests.interop.engine import Engine, EngineFailed, EngineHung
+from tests.interop.engine import EngineFailed, EngineHung, OrientDbEngine
 
 
-def test_rows_keep_their_types(engine: Engine) -> None:
+def test_rows_keep_their_types(engine: OrientDbEngine) -> None:
     with engine.database("typed", storage="MEMORY") as name:
         for text in (
             "CREATE CLASS City EXTENDS V",
@@ -35,7 +35,7 @@ def test_rows_keep_their_types(engine: Engine) -> None:
         assert count == {"fields": {"n": {"type": "LONG", "value": 1}}}
 
 
-def test_errors_and_bounds(engine: Engine) -> None:
+def test_engine_reports_errors_and_enforces_limits(engine: OrientDbEngine) -> None:
     with engine.database("bounds", storage="MEMORY") as name:
         with pytest.raises(EngineFailed, match="OCommandSQLParsingException"):
             engine.sql(name, "SELEKT")
@@ -44,9 +44,9 @@ def test_errors_and_bounds(engine: Engine) -> None:
         assert len(engine.sql(name, "SELECT FROM OUser")) == 3
 
 
-def test_what_does_not_end_is_ended(engine: Engine, tmp_path: Path) -> None:
+def test_hung_engine_is_killed(engine: OrientDbEngine, tmp_path: Path) -> None:
     del engine  # only to be skipped where there is none
-    with Engine(tmp_path) as other:
+    with OrientDbEngine(tmp_path) as other:
         other.create("x", storage="MEMORY")
         other.pause()
         with pytest.raises(EngineHung, match="within 1 s"):
@@ -55,7 +55,7 @@ def test_what_does_not_end_is_ended(engine: Engine, tmp_path: Path) -> None:
             other.sql("x", "SELECT FROM OUser")
 
 
-def test_says_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_prerequisite_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(jars.NoEngine, match="java and javac and mvn not found"):
-        jars.jars()
+    with pytest.raises(jars.EngineUnavailable, match="java and javac and mvn not found"):
+        jars.fetch_jars()

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from quiesce.v1 import access_pb2
-from tests.interop.http_requests import DIFFERENT, SAME, SQL, page
-from tests.interop.jars import NoEngine, jars
+from tests.interop.http_requests import DIFFERENT, SAME, SQL, render_page
+from tests.interop.jars import EngineUnavailable, fetch_jars
 from tests.paths import ROOT
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
@@ -50,13 +50,15 @@ _RID = re.compile(r'"#(\d+:\d+)"')
 _RUN = ("dbStats", "executionPlan", "elapsedMs")
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     version: str | None
     content: Any
 
 
-def ask(port: int, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
+def send_request(
+    port: int, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
+) -> HttpResponse:
     """Return an answer without what depends on the run: ids, times, the order of keys, and the words of errors."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     credentials = {"Authorization": f"Basic {base64.b64encode(b'root:correct horse').decode()}"}
@@ -69,7 +71,7 @@ def ask(port: int, method: str, path: str, body: Any = None, headers: dict[str, 
         # OrientDB does not mark the end of its CSV.
         content = error.partial
     connection.close()
-    return Answer(response.status, response.headers["ETag"], _comparable(content.decode()))
+    return HttpResponse(response.status, response.headers["ETag"], _comparable(content.decode()))
 
 
 def _comparable(content: str) -> Any:
@@ -101,7 +103,7 @@ def _sorted(value: Any) -> Any:
     return list(map(_sorted, value)) if isinstance(value, list) else value
 
 
-def named(port: int, text: Any) -> Any:
+def resolve_record_names(port: int, text: Any) -> Any:
     """Replace `{Ada}` by the record id."""
     if not isinstance(text, str):
         return text
@@ -121,8 +123,8 @@ def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """OrientDB's server, by its port."""
     directory = tmp_path_factory.mktemp("server")
     try:
-        found = jars()
-    except NoEngine as error:
+        found = fetch_jars()
+    except EngineUnavailable as error:
         pytest.skip(str(error))
     (port,) = free_ports(1)
     configuration = directory / "server.xml"
@@ -135,7 +137,7 @@ def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
             stdout=log, stderr=log, env=environment, cwd=directory,
         )  # fmt: skip
     try:
-        until(lambda: answers(port), _START_S, f"OrientDB's server listens: {directory / 'log'}")
+        until(lambda: is_responding(port), _START_S, f"OrientDB's server listens: {directory / 'log'}")
         yield port
     finally:
         server.kill()
@@ -153,33 +155,34 @@ def quiesce(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         web = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], directory / "web.log")
         web.start()
         try:
-            until(lambda: answers(port), _START_S, "`quiesce web` listens")
+            until(lambda: is_responding(port), _START_S, "`quiesce web` listens")
             yield port
         finally:
             web.stop()
 
 
-def answers(port: int) -> bool:
+def is_responding(port: int) -> bool:
     with contextlib.suppress(OSError):
-        return ask(port, "GET", "/ping").status == 200
+        return send_request(port, "GET", "/ping").status == 200
     return False
 
 
 @pytest.mark.timeout(300)
-def test_both_servers_give_the_same_answers(orientdb: int, quiesce: int) -> None:
+def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> None:
     for port in (orientdb, quiesce):
-        assert ask(port, "POST", "/database/shop/memory").status == 200
+        assert send_request(port, "POST", "/database/shop/memory").status == 200
     found, wrong = [], []
     for *request, reason in [*((*one, "") for one in SAME), *DIFFERENT, ("GET", "/disconnect", None, {}, "")]:
         method, path, body, headers = request
         theirs, ours = (
-            ask(port, method, named(port, path), named(port, body), headers) for port in (orientdb, quiesce)
+            send_request(port, method, resolve_record_names(port, path), resolve_record_names(port, body), headers)
+            for port in (orientdb, quiesce)
         )
         found.append(((method, path, body, headers), theirs.status, ours.status, reason))
         if (theirs == ours) is bool(reason):
             wrong.append(f"{request}, {reason or 'the same'}\n  OrientDB: {theirs}\n  Quiesce:  {ours}")
     assert not wrong, "\n".join(wrong)
-    text = page(found)
+    text = render_page(found)
     if os.environ.get("WRITE_TABLE"):
         PAGE.write_text(text)
     assert PAGE.read_text() == text, "docs/http.md is not up to date: run `make interop-table`"

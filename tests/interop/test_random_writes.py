@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.orientdb import compare_exports
 from quiesce.records import LinkList, create, delete
-from tests.interop.engine import Engine
-from tests.interop.passage import OPTIONS, Passages
-from tests.interop.scribbler import Scribbler
+from quiesce_core.orientdb import compare_exports
+from tests.interop.engine import OrientDbEngine
+from tests.interop.random_writer import RandomWriter
+from tests.interop.round_trip import OPTIONS, RoundTripRunner
 from tests.paths import EXAMPLES
 
 # `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499. Seed 1020 writes a dangling link twice in a list.
@@ -21,11 +21,11 @@ SEEDS = int(os.environ.get("SEEDS") or 3)
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
-def test_random_writes_go_through_both(passages: Passages, seed: int) -> None:
+def test_random_writes_round_trip_through_orientdb(passages: RoundTripRunner, seed: int) -> None:
     passages.bring_in(EXAMPLES / "orient-3.2-template.json", "scribbled")
     try:
         with passages.client() as client:
-            scribbler = Scribbler(client, "scribbled", seed)
+            scribbler = RandomWriter(client, "scribbled", seed)
             scribbler.prepare()
             scribbler.write(150)
         passage = passages.database("scribbled")
@@ -39,7 +39,7 @@ def test_random_writes_go_through_both(passages: Passages, seed: int) -> None:
 
 
 def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
-    passages: Passages, engine: Engine, tmp_path: Path
+    passages: RoundTripRunner, engine: OrientDbEngine, tmp_path: Path
 ) -> None:
     passages.bring_in(EXAMPLES / "orient-3.2-template.json", "lists")
     try:

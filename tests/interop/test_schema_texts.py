@@ -5,16 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 
 from quiesce.client import AsyncClient
-from quiesce.orientdb import ExportOptions, export_database, import_export
-from tests.interop.engine import Engine
-from tests.interop.files import CASES
-from tests.interop.passage import Passages
+from quiesce_core.orientdb import ExportOptions, export_database, import_database
+from tests.interop.engine import OrientDbEngine
+from tests.interop.export_files import CASES
+from tests.interop.round_trip import RoundTripRunner
 
 
-async def test_inserts_get_their_default_values(passages: Passages, engine: Engine, tmp_path: Path) -> None:
+async def test_inserts_get_their_default_values(
+    passages: RoundTripRunner, engine: OrientDbEngine, tmp_path: Path
+) -> None:
     out = tmp_path / "texts.json.gz"
     async with AsyncClient(passages.addresses, timeout_s=30) as client:
-        await import_export(client, CASES / "default-with-quotes.json", "texts")
+        await import_database(client, CASES / "default-with-quotes.json", "texts")
         try:
             await export_database(client, "texts", out, options=ExportOptions(security=True))
         finally:

@@ -15,10 +15,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.nemesis.faults.deck import FAULTS
-from tests.nemesis.namespaces import NO_NAMESPACES, CannotIsolate, reenter
+from tests.nemesis.faults.schedule import FAULTS
+from tests.nemesis.namespaces import NO_NAMESPACES, NamespacesUnavailable, reenter
 from tests.nemesis.network import Network
-from tests.nemesis.run import Outcome, run
+from tests.nemesis.run import RunResult, run
 from tests.scenarios.cluster import use_test_certificate
 
 WRONG, POOR = 1, 3
@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
         if not options.inside:
             reenter("tests.nemesis", ["--inside", *arguments])
         network.make()
-    except CannotIsolate as error:
+    except NamespacesUnavailable as error:
         sys.stderr.write(f"no network namespaces here, so no nemesis: {error}\n")
         return NO_NAMESPACES
     seed = secrets.randbits(32) if options.seed is None else options.seed
@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> int:
     return code
 
 
-def _tell(outcome: Outcome, directory: Path, seed: int, seconds: float) -> int:
+def _tell(outcome: RunResult, directory: Path, seed: int, seconds: float) -> int:
     print(outcome.text)
     if outcome.violations:
         print(f"\nWRONG after {seconds:.0f} s, seed {seed}; data, logs and the history are in {directory}")

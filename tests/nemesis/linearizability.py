@@ -31,7 +31,7 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding(Generic[S]):
+class Analysis(Generic[S]):
     """A verdict. If it is not `LINEARIZABLE`, `at` is the operation whose return led to it.
 
     `before` contains the states that were possible at that time. `sure` is the last earlier moment with only one
@@ -48,7 +48,7 @@ class Finding(Generic[S]):
         return self.verdict is Verdict.LINEARIZABLE
 
 
-def check(history: Sequence[Operation], model: Model[S], *, most_steps: int = MAX_STEPS) -> Finding[S]:
+def check(history: Sequence[Operation], model: Model[S], *, most_steps: int = MAX_STEPS) -> Analysis[S]:
     """Check the history of one key."""
     search = _Search(model, most_steps, frozenset(id(one) for one in model.alike(history) if one.settled is None))
     sure: tuple[int, S, tuple[Operation, ...]] | None = None
@@ -66,11 +66,11 @@ def check(history: Sequence[Operation], model: Model[S], *, most_steps: int = MA
         before = search.configurations
         if not search.take_return(operation):
             verdict = Verdict.UNDECIDED if search.exhausted else Verdict.NOT_LINEARIZABLE
-            return Finding(verdict, search.steps, operation, frozenset(state for state, _ in before), sure)
+            return Analysis(verdict, search.steps, operation, frozenset(state for state, _ in before), sure)
         if len(search.configurations) == 1:
             ((state, done),) = search.configurations
             sure = time, state, tuple(op for slot, op in search.open.items() if not done >> slot & 1)
-    return Finding(Verdict.LINEARIZABLE, search.steps)
+    return Analysis(Verdict.LINEARIZABLE, search.steps)
 
 
 @dataclass(slots=True)

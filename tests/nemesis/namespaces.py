@@ -17,7 +17,7 @@ NO_NAMESPACES = 77
 _WAYS = (["unshare", "--user", "--map-root-user", "--net", "--mount"], ["unshare", "--net", "--mount"])
 
 
-class CannotIsolate(Exception):
+class NamespacesUnavailable(Exception):
     """This machine does not allow the creation of network namespaces."""
 
 
@@ -25,16 +25,16 @@ def run(*command: str) -> str:
     """Run a command of the system, and return its output.
 
     Raises:
-        CannotIsolate: the command is missing, or it failed.
+        NamespacesUnavailable: the command is missing, or it failed.
     """
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30, check=False
         )
     except OSError as error:
-        raise CannotIsolate(f"{command[0]}: {error.strerror}") from error
+        raise NamespacesUnavailable(f"{command[0]}: {error.strerror}") from error
     if done.returncode:
-        raise CannotIsolate(f"`{' '.join(command)}`: {done.stderr.strip() or done.returncode}")
+        raise NamespacesUnavailable(f"`{' '.join(command)}`: {done.stderr.strip() or done.returncode}")
     return done.stdout
 
 
@@ -42,7 +42,7 @@ def reenter(module: str, arguments: Sequence[str]) -> None:
     """Replace this process by `python -m module arguments` in new namespaces. This function never returns.
 
     Raises:
-        CannotIsolate: the kernel refuses, or a tool is missing.
+        NamespacesUnavailable: the kernel refuses, or a tool is missing.
     """
     refusals: list[str] = []
     for way in _WAYS:
@@ -52,9 +52,9 @@ def reenter(module: str, arguments: Sequence[str]) -> None:
                 "ip link add va type veth peer name vb && tc qdisc add dev va root tbf rate 1mbit burst 16kb latency 1s"
             )
             run(*way, "sh", "-c", f"mount -t tmpfs tmpfs /run && {tools} && nsenter --version")
-        except CannotIsolate as error:
+        except NamespacesUnavailable as error:
             refusals.append(str(error))
             continue
         command = [*way, sys.executable, "-m", module, *arguments]
         os.execvp(command[0], command)  # noqa: S606
-    raise CannotIsolate("; ".join(refusals))
+    raise NamespacesUnavailable("; ".join(refusals))

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from tests.nemesis.namespaces import CannotIsolate, run
+from tests.nemesis.namespaces import NamespacesUnavailable, run
 
 CLIENTS = "clients"
 _ROUTER = "router"
@@ -52,7 +52,7 @@ class Network:
         """Create the network.
 
         Raises:
-            CannotIsolate: the system refuses.
+            NamespacesUnavailable: the system refuses.
         """
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
         run("ip", "link", "set", "lo", "up")
@@ -78,7 +78,7 @@ class Network:
         for place in self.places:
             # A new link needs about a second until it carries data.
             if place != CLIENTS and not (self.reaches(CLIENTS, place, 30) and self.reaches(place, CLIENTS, 30)):
-                raise CannotIsolate(f"the router does not reach {place}")
+                raise NamespacesUnavailable(f"the router does not reach {place}")
 
     def block(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Drop all packets from the first place of each pair to the second.
@@ -161,5 +161,5 @@ def _in_namespace(place: str, make: Callable[[], T]) -> T:
     thread.start()
     thread.join()
     if not made:
-        raise CannotIsolate(f"no socket in {place}")
+        raise NamespacesUnavailable(f"no socket in {place}")
     return made[0]

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from quiesce.client.calls import ambiguous
+from quiesce.client.calls import is_outcome_ambiguous
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError
 
 T = TypeVar("T")
 
 
-class Failed(Exception):
+class DefiniteFailure(Exception):
     """The operation was not applied, and never will be."""
 
 
-class Unknown(Exception):
+class Indeterminate(Exception):
     """The operation may have been applied, or may be applied later."""
 
 
-class Unsettled(Unknown):
+class IndeterminateUntilNextCall(Indeterminate):
     """The operation can take effect until the next call of this client ends. The client settles it before that."""
 
 
@@ -35,7 +35,7 @@ async def by_client(call: Awaitable[T]) -> T:
     except NotApplied as error:
         raise _failed(error) from None
     except OutcomeUnknown as error:
-        raise Unsettled(error.message()) from None
+        raise IndeterminateUntilNextCall(error.message()) from None
 
 
 async def by_hand(call: Awaitable[T]) -> T:
@@ -43,10 +43,10 @@ async def by_hand(call: Awaitable[T]) -> T:
     try:
         return await call
     except QuiesceError as error:
-        if ambiguous(error):
-            raise Unknown(error.message()) from None
+        if is_outcome_ambiguous(error):
+            raise Indeterminate(error.message()) from None
         raise _failed(error) from None
 
 
 def _failed(error: QuiesceError) -> Exception:
-    return Failed(error.message()) if error.retryable else error
+    return DefiniteFailure(error.message()) if error.retryable else error

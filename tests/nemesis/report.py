@@ -6,7 +6,7 @@ import itertools
 from collections import defaultdict
 from statistics import median
 
-from tests.nemesis.conductor import Conductor, Measured
+from tests.nemesis.nemesis import Nemesis, StepMeasurement
 from tests.nemesis.recorder import Recorder
 
 # Minimum number of answered operations per minute, on any machine.
@@ -36,7 +36,7 @@ def too_little(recorder: Recorder, minutes: float) -> list[str]:
     ]
 
 
-def report(recorder: Recorder, conductor: Conductor) -> str:
+def report(recorder: Recorder, conductor: Nemesis) -> str:
     return "\n".join([*_operations(recorder), "", *_faults(recorder, conductor)])
 
 
@@ -49,8 +49,8 @@ def _operations(recorder: Recorder) -> list[str]:
     ]
 
 
-def _faults(recorder: Recorder, conductor: Conductor) -> list[str]:
-    by_fault: dict[str, list[Measured]] = defaultdict(list)
+def _faults(recorder: Recorder, conductor: Nemesis) -> list[str]:
+    by_fault: dict[str, list[StepMeasurement]] = defaultdict(list)
     for step in conductor.steps:
         if step.ended_s > 0:
             by_fault[" + ".join(step.faults) if len(step.faults) == 1 else "two at once"].append(step)
@@ -72,7 +72,7 @@ def _faults(recorder: Recorder, conductor: Conductor) -> list[str]:
     return lines
 
 
-def _longest_gap(recorder: Recorder, step: Measured) -> float:
+def _longest_gap(recorder: Recorder, step: StepMeasurement) -> float:
     times = [time for time in recorder.acknowledged if step.healed_s <= time <= step.ended_s]
     edges = [step.healed_s, *times, step.ended_s]
     return max(later - earlier for earlier, later in itertools.pairwise(edges))

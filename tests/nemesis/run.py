@@ -10,21 +10,21 @@ from random import Random
 
 from quiesce import AsyncClient
 from quiesce.errors import QuiesceError
-from tests.nemesis.conductor import Conductor
-from tests.nemesis.ending import agreed_contents
-from tests.nemesis.faults.deck import FAULTS, steps
-from tests.nemesis.field import FaultContext
+from tests.nemesis.convergence import agreed_contents
+from tests.nemesis.fault_context import FaultContext
+from tests.nemesis.faults.schedule import FAULTS, steps
 from tests.nemesis.history import Operation
+from tests.nemesis.monitor import NodeMonitor
+from tests.nemesis.nemesis import Nemesis
 from tests.nemesis.network import Network
 from tests.nemesis.nodes import Nodes
 from tests.nemesis.recorder import Recorder
 from tests.nemesis.report import report, too_little
-from tests.nemesis.watch import Watch
-from tests.nemesis.workloads.numbers import Numbers
-from tests.nemesis.workloads.registers import Registers
-from tests.nemesis.workloads.ring import DATABASE
-from tests.nemesis.workloads.transfers import Transfers
-from tests.nemesis.world import Workload, World
+from tests.nemesis.workload_context import Workload, WorkloadContext
+from tests.nemesis.workloads.key_pool import DATABASE
+from tests.nemesis.workloads.registers import RegisterWorkload
+from tests.nemesis.workloads.transfers import BankWorkload
+from tests.nemesis.workloads.unique_keys import UniqueKeyWorkload
 
 # Long enough for the last calls of clients, which take at most 12 s.
 _LAST_CALLS_S = 20.0
@@ -32,7 +32,7 @@ _STARTED_WITHIN_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class RunResult:
     """The report of a run, its violations, and the reasons why it may not be meaningful."""
 
     text: str
@@ -42,14 +42,14 @@ class Outcome:
 
 async def run(
     directory: Path, network: Network, *, nodes: int, minutes: float, seed: int, only: Sequence[str]
-) -> Outcome:
+) -> RunResult:
     """Run for at least `minutes`. Each fault is used at least once, even if that takes longer."""
     cluster = Nodes(directory, network, network.places[:-1], nodes)
     recorder = Recorder(directory / "nemesis.log")
-    watch = Watch(cluster, recorder, DATABASE)
-    world = World(seed, cluster, recorder, watch)
-    workloads: list[Workload] = [Registers(world), Numbers(world), Transfers(world)]
-    conductor = Conductor(FaultContext(cluster, network, watch, recorder), seed)
+    watch = NodeMonitor(cluster, recorder, DATABASE)
+    world = WorkloadContext(seed, cluster, recorder, watch)
+    workloads: list[Workload] = [RegisterWorkload(world), UniqueKeyWorkload(world), BankWorkload(world)]
+    conductor = Nemesis(FaultContext(cluster, network, watch, recorder), seed)
     names = list(only) or list(FAULTS)
     background: list[asyncio.Task[None]] = []
     try:
@@ -72,10 +72,10 @@ async def run(
         await cluster.end_all()
         recorder.write_histories(directory / "history.txt", _histories(workloads))
     shortcomings = [*too_little(recorder, minutes), *_unproven(conductor, names)]
-    return Outcome(report(recorder, conductor), recorder.violations, shortcomings)
+    return RunResult(report(recorder, conductor), recorder.violations, shortcomings)
 
 
-async def _prepare(world: World, workloads: Sequence[Workload]) -> None:
+async def _prepare(world: WorkloadContext, workloads: Sequence[Workload]) -> None:
     """Create the data of the workloads. The first call waits until the cluster answers."""
     async with AsyncClient(world.addresses, timeout_s=_STARTED_WITHIN_S) as client:
         for workload in workloads:
@@ -111,6 +111,6 @@ def _histories(workloads: Sequence[Workload]) -> dict[str, list[Operation]]:
     return {key: history for workload in workloads for key, history in workload.histories().items()}
 
 
-def _unproven(conductor: Conductor, names: Sequence[str]) -> list[str]:
+def _unproven(conductor: Nemesis, names: Sequence[str]) -> list[str]:
     missing = [name for name in names if not conductor.proven.get(name)]
     return [f"never seen in force: {', '.join(missing)}", *conductor.unproven] if missing else []

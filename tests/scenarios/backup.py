@@ -10,9 +10,9 @@ from quiesce import Client
 from quiesce.errors import (
     QuiesceError,
 )
-from quiesce.system import SYSTEM
 from quiesce.v1 import backup_pb2, node_pb2
 from quiesce.v1.backup_pb2 import JobProgress
+from quiesce_core.schema.system import SYSTEM
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, contents

@@ -59,7 +59,7 @@ def quiesce(*arguments: str, script: str = "", timeout_s: float = 60, directory:
         if Daemon.launcher and Daemon.launcher.can_start(environment):
             process = Daemon.launcher.start(arguments, environment, output, errors, given, directory)
         else:
-            command = [sys.executable, "-m", "quiesce", *arguments]
+            command = [sys.executable, "-m", "quiesce_tools", *arguments]
             process = subprocess.Popen(
                 command, cwd=directory, env=environment, stdin=given, stdout=output, stderr=errors
             )

@@ -16,18 +16,18 @@ from typing import Self
 import pytest
 
 from quiesce import BlockingBackups, BlockingSnapshots, Client
-from quiesce.addresses import INTERNAL_OFFSET
-from quiesce.certificates import create_authority, issue
+from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import MembershipChangeRefused, QuiesceError
 from quiesce.rpc import tls
 from quiesce.v1 import node_pb2
+from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.scenarios.daemon import Daemon, until
 
 
 def use_test_certificate(directory: Path) -> None:
     """Give this process, and all processes that it starts, one certificate: connections are encrypted from now on."""
     create_authority(directory)
-    issue(directory, "tests", directory / "tests", days=2)
+    issue_certificate(directory, "tests", directory / "tests", days=2)
     os.environ["QUIESCE_CERTIFICATES"] = str(directory / "tests")
 
 
@@ -36,7 +36,7 @@ def without_test_certificate() -> Iterator[None]:
     """Forget the certificate. Without a context, connections are plain text then."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("QUIESCE_CERTIFICATES", raising=False)
-        patch.setattr(tls, "_own", None)
+        patch.setattr(tls, "_process_credentials", None)
         yield
 
 
@@ -58,7 +58,7 @@ def free_port_range(count: int) -> int:
     for first in range(start, start + 1_200 - count, count):
         with contextlib.ExitStack() as held, contextlib.suppress(OSError):
             for port in range(first, first + count):
-                for one in (port, port + INTERNAL_OFFSET):
+                for one in (port, port + INTERNAL_PORT_OFFSET):
                     held.enter_context(socket.socket()).bind(("127.0.0.1", one))
             return first
     raise RuntimeError("no free ports")

@@ -24,8 +24,8 @@ FIRST = (
     "test_hostile_requests.py",
     "test_transfers.py",
     "test_faulty_disks.py",
-    "test_attestation.py",
-    "test_two_coordinators.py",
+    "test_replica_verification.py",
+    "test_coordinator_failover.py",
 )
 
 
@@ -55,7 +55,7 @@ def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
     Otherwise gRPC enlarges the window by the bandwidth that it measures, and may receive a whole scan in advance.
     """
     options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
-    monkeypatch.setattr("quiesce.rpc.server.CHANNEL_OPTIONS", options)
+    monkeypatch.setattr("quiesce_core.server.server.CHANNEL_OPTIONS", options)
 
 
 @pytest.fixture(scope="module")

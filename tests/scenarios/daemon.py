@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from quiesce.errors import QuiesceError, all_errors
+from quiesce.errors import QuiesceError, list_error_classes
 from tests.paths import ROOT
 from tests.scenarios.launcher import Forked, Launcher
 
@@ -139,7 +139,8 @@ def named_error(text: str, code: int | None) -> type[QuiesceError] | None:
     """Return the last error that a process has printed, if the process ended with its exit code."""
     names = [max(found) for found in _NAME.findall(text)]
     return next(
-        (e for e in all_errors() if names and names[-1] in (e.__name__, e.reason()) and code == e.exit_code), None
+        (e for e in list_error_classes() if names and names[-1] in (e.__name__, e.reason()) and code == e.exit_code),
+        None,
     )
 
 

@@ -21,13 +21,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from importlib.metadata import entry_points
 from pathlib import Path
 from typing import IO, Any
 
-import quiesce.cli.commands
-from quiesce.__main__ import main
-from quiesce.sql.parser import parse
+import quiesce_tools.cli.commands
+from quiesce.sql.parser import parse_statement
+from quiesce_tools.__main__ import main
 from tests.paths import ROOT
 
 # These act while a process starts or imports modules, so such a process must start in the usual way.
@@ -106,14 +105,12 @@ class Launcher:
 
 
 def _import_all() -> None:
-    for module in pkgutil.walk_packages(quiesce.cli.commands.__path__, "quiesce.cli.commands."):
+    for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
         importlib.import_module(module.name)
-    for entry in entry_points(group="quiesce.commands"):
-        entry.load()
     for name in ("nodes.daemon", "coordinator.daemon"):
         importlib.import_module(name)
     # The first use builds the parser.
-    parse("SELECT 1")
+    parse_statement("SELECT 1")
 
 
 def _serve(requests: socket.socket) -> list[str] | None:

@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar, cast
 import grpc
 
 from quiesce.errors import QuiesceError
-from quiesce.rpc import error_of, open_channel, tls
+from quiesce.rpc import from_rpc_error, open_channel, tls
 from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import PATIENCE
@@ -42,7 +42,7 @@ class _Identified:
         method = make(*arguments, **options)
 
         def call(*request: Any, metadata: tls.Metadata = (), **limits: Any) -> Any:
-            return method(*request, metadata=metadata + tls.authorization(None), **limits)
+            return method(*request, metadata=metadata + tls.build_auth_metadata(None), **limits)
 
         return call
 
@@ -50,7 +50,7 @@ class _Identified:
 @contextlib.contextmanager
 def blocking_channel(address: str, *, service_config: Mapping[str, Any] | None = None) -> Iterator[grpc.Channel]:
     """Open a channel for blocking calls that present the certificate of the tests."""
-    credentials = tls.channel_credentials()
+    credentials = tls.create_channel_credentials()
     options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1)]
     if service_config:
         options.append(("grpc.service_config", json.dumps(service_config)))
@@ -147,7 +147,7 @@ async def typed(call: Awaitable[T]) -> T:
     try:
         return await call
     except grpc.RpcError as error:
-        raise error_of(error, addresses="the node of this test", operation="the call") from error
+        raise from_rpc_error(error, addresses="the node of this test", operation="the call") from error
 
 
 async def collected(stream: Any) -> list[Any]:
@@ -155,7 +155,7 @@ async def collected(stream: Any) -> list[Any]:
     try:
         return [message async for message in stream]
     except grpc.RpcError as error:
-        raise error_of(error, addresses="the node of this test", operation="the stream") from error
+        raise from_rpc_error(error, addresses="the node of this test", operation="the stream") from error
 
 
 async def read_to_end(scan: Any) -> None:

@@ -62,7 +62,7 @@ def listens(cluster: Cluster) -> bool:
     return True
 
 
-def test_the_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3)
     job = backup.wait_for("snapshot")
     assert not serving(cluster, job.node_id)()
@@ -76,7 +76,7 @@ def test_the_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
     assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-def test_the_coordinator_is_killed_and_started_at_once(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
     job = backup.recorded()
     cluster.coordinator.kill()
@@ -88,7 +88,7 @@ def test_the_coordinator_is_killed_and_started_at_once(cluster: Cluster, empty: 
     until(serving(cluster, job.node_id), 10, "the replica back in rotation")
 
 
-def test_the_coordinator_is_asked_to_stop(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
     job = backup.wait_for("snapshot")
     assert cluster.coordinator.stop() == 0
@@ -102,7 +102,7 @@ def test_the_coordinator_is_asked_to_stop(cluster: Cluster, empty: str) -> None:
     assert Backup(cluster).end().state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-def test_the_replica_is_killed_and_comes_back(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
     cluster.nodes[job.node_id].kill()
@@ -117,7 +117,7 @@ def test_the_replica_is_killed_and_comes_back(cluster: Cluster, empty: str) -> N
     until(serving(cluster, job.node_id), 10, "the first replica back in rotation")
 
 
-def test_the_replica_is_killed_and_stays_away(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
     cluster.nodes[job.node_id].kill()
@@ -137,7 +137,7 @@ def test_the_replica_is_killed_and_stays_away(cluster: Cluster, empty: str) -> N
     assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
 
 
-def test_the_leader_is_killed(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
     # The lease is longer than an election, so the backup continues under the new leader.
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
     job = backup.wait_for("snapshot")
@@ -152,7 +152,7 @@ def test_the_leader_is_killed(cluster: Cluster, empty: str) -> None:
     cluster.wait_until_serving()
 
 
-def test_the_replica_hangs(cluster: Cluster, empty: str) -> None:
+def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.coordinator.stop()
     cluster.coordinator.arguments += ["--stall-timeout", "4s"]
     cluster.coordinator.start()

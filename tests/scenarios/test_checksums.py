@@ -16,11 +16,11 @@ import pytest
 
 from nodes.store import keys
 from nodes.store.engine import RECORDS, Engine
-from nodes.store.store import directory_in_use
+from nodes.store.store import find_current_directory
 from quiesce import RID, Client
 from quiesce.errors import ChecksumMismatch, HistoryConflict
 from quiesce.records import create, delete, update
-from quiesce.repository import open_repository
+from quiesce_core.repository import open_repository
 from tests.mutants.mutant import Mutant
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
@@ -76,10 +76,10 @@ def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int
     options = ("--repository", str(cluster.repository), "--data", str(target), "--nodes", "1")
     answer = quiesce("restore", snapshot_id, *options)
     assert answer.code == 0, answer.error
-    store = directory_in_use(next(target.rglob("store")))
+    store = find_current_directory(next(target.rglob("store")))
     assert store is not None
     [database] = open_repository(cluster.repository).read_manifest(snapshot_id).databases
-    rows = Engine(store, read_only=True).scan(RECORDS, *keys.database_range(database.id))
+    rows = Engine(store, read_only=True).scan(RECORDS, *keys.get_database_range(database.id))
     return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
 
 
@@ -90,7 +90,7 @@ def add_people(client: Client, first: int, count: int) -> None:
 @pytest.mark.parametrize(
     "mutant", [pytest.param(NO_STAMP, id="no stamp"), pytest.param(WRONG_BASE, id="wrong base", marks=pytest.mark.long)]
 )
-def test_a_backup_is_right_despite_a_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
+def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
     with cluster_with(tmp_path, mutant) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         answer, _ = backup(cluster)
@@ -106,7 +106,7 @@ def test_a_backup_is_right_despite_a_bug_in_stamps_or_base(tmp_path: Path, mutan
 
 
 @pytest.mark.long
-def test_a_snapshot_without_a_page_is_not_published(tmp_path: Path) -> None:
+def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
     with cluster_with(tmp_path, PAGE_LEFT_OUT) as cluster, cluster.client() as client:
         make_database(client, 2_100)
         answer, _ = backup(cluster)
@@ -118,7 +118,7 @@ def test_a_snapshot_without_a_page_is_not_published(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_directory_that_was_rolled_back_gives_a_right_snapshot(tmp_path: Path) -> None:
+def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
     with cluster_with(tmp_path, size=1) as cluster:
         with cluster.client() as client:
             make_database(client, 10)

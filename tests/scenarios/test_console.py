@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import errors
-from quiesce.orientdb import ExportReader
+from quiesce_core.orientdb import ExportReader
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
@@ -40,7 +40,7 @@ def to_console(cluster: Cluster, *arguments: str) -> list[str]:
 
 
 def command(cluster: Cluster, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "quiesce", *to_console(cluster, *arguments)]
+    return [sys.executable, "-m", "quiesce_tools", *to_console(cluster, *arguments)]
 
 
 def console(cluster: Cluster, *arguments: str, script: str = "") -> Answer:
@@ -62,7 +62,7 @@ def rows(cluster: Cluster, statement: str, database: str) -> list[dict[str, obje
     return [line["fields"] for line in lines if line["type"] == "row"]
 
 
-def test_a_script_from_beginning_to_end(cluster: Cluster, tmp_path: Path) -> None:
+def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
     script = tmp_path / "graph.sql"
     script.write_text(
         f"-- comments, lines and semicolons\nCREATE DATABASE graph\n{CLASSES}\n"
@@ -90,7 +90,7 @@ def test_a_script_from_beginning_to_end(cluster: Cluster, tmp_path: Path) -> Non
     run(cluster, "-c", "DROP DATABASE graph")
 
 
-def test_edges_that_are_created_at_the_same_time(cluster: Cluster) -> None:
+def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
     run(cluster, "-c", f"CREATE DATABASE rush; {CLASSES} INSERT INTO Person (name) VALUES ('hub'), ('a'), ('b'), ('c')")
     with cluster.client() as client, ThreadPoolExecutor(3) as pool:
 
@@ -111,7 +111,7 @@ def test_edges_that_are_created_at_the_same_time(cluster: Cluster) -> None:
     run(cluster, "-c", "DROP DATABASE rush")
 
 
-def test_check_finds_what_is_wrong(cluster: Cluster) -> None:
+def test_check_reports_inconsistencies(cluster: Cluster) -> None:
     run(
         cluster, "-c", f"CREATE DATABASE bad; {CLASSES} INSERT INTO Person (name) VALUES ('a'), ('b');"
         "CREATE EDGE Knows FROM #6:0 TO #6:1; DELETE FROM #6:1 UNSAFE; INSERT INTO Knows SET out = #6:0",
@@ -128,7 +128,7 @@ def test_check_finds_what_is_wrong(cluster: Cluster) -> None:
     run(cluster, "-c", "DROP DATABASE bad")
 
 
-def test_what_goes_out_comes_in(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     target = tmp_path / "people.json.gz"
     run(cluster, "--database", "people", "-c", f"EXPORT DATABASE {target}")
     with ExportReader(target) as reader:
@@ -150,7 +150,7 @@ def test_what_goes_out_comes_in(cluster: Cluster, tmp_path: Path) -> None:
     run(cluster, "-c", "USE again; INFO CLASS Mine; DROP DATABASE; DROP DATABASE copy")
 
 
-def test_a_backup_from_the_console(cluster: Cluster) -> None:
+def test_backup_runs_from_console(cluster: Cluster) -> None:
     answer = console(cluster, "--database", "people", "-c", "BACKUP DATABASE")
     assert answer.code == 0, answer.error
     assert "Content id" in answer.output
@@ -174,7 +174,9 @@ def test_a_backup_from_the_console(cluster: Cluster) -> None:
         ("HELP frobnicate", errors.InvalidRequest, "FROBNICATE"),
     ],
 )
-def test_wrong_statements(cluster: Cluster, statement: str, error: type[errors.QuiesceError], words: str) -> None:
+def test_invalid_statements_report_errors(
+    cluster: Cluster, statement: str, error: type[errors.QuiesceError], words: str
+) -> None:
     answer = console(cluster, "--database", "people", "-c", f"{statement}; CREATE CLASS Never")
     assert answer.failure is error, answer.error
     assert words in answer.error
@@ -182,7 +184,7 @@ def test_wrong_statements(cluster: Cluster, statement: str, error: type[errors.Q
     assert "Never" not in run(cluster, "--database", "people", "-c", "LIST CLASSES")
 
 
-def test_a_script_that_cannot_be_read(cluster: Cluster, tmp_path: Path) -> None:
+def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     assert console(cluster, str(tmp_path / "none.sql")).failure is errors.UnreadableScript
     (tmp_path / "latin.sql").write_bytes(b"SELECT '\xe4'")
     answer = console(cluster, str(tmp_path / "latin.sql"))
@@ -211,14 +213,14 @@ def test_connect_goes_to_the_address_that_it_names(cluster: Cluster) -> None:
     assert "`quiesce login` logs in" in done.error
 
 
-def test_a_syntax_error_names_its_place_in_the_script(cluster: Cluster) -> None:
+def test_syntax_error_names_its_position_in_script(cluster: Cluster) -> None:
     script = "LIST DATABASES;\n\n  /* a\n comment */ SELECT 1 AS x; SELECT FROM\n V WHERE (a = ;\n"
     answer = console(cluster, "--database", "people", script=script)
     assert answer.failure is errors.InvalidStatement
     assert "Line 5, column 14" in answer.error
 
 
-def test_ctrl_c_ends_a_statement_and_says_what_it_did(cluster: Cluster) -> None:
+def test_ctrl_c_cancels_statement_and_reports_its_effect(cluster: Cluster) -> None:
     # A failing wait between transactions would show nothing: there are enough of them to be interrupted in the midst.
     statements = "; ".join(["UPDATE Person SET seen = true"] * 200)
     process = subprocess.Popen(
@@ -236,7 +238,7 @@ def test_ctrl_c_ends_a_statement_and_says_what_it_did(cluster: Cluster) -> None:
         assert re.search(r"\d+ records are changed", said)
 
 
-def test_the_prompt(cluster: Cluster, tmp_path: Path) -> None:
+def test_interactive_prompt_runs_statements(cluster: Cluster, tmp_path: Path) -> None:
     """Type statements as a person does, one of them over two lines, one of them wrong."""
     primary, terminal = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "XDG_STATE_HOME": str(tmp_path)}

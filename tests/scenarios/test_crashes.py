@@ -9,7 +9,7 @@ from tests.scenarios.daemon import PATIENCE
 from tests.scenarios.people import DATABASE, advanced, check_all, contents, hammer, person
 
 
-def test_a_new_leader_serves_soon_after_the_old_ones_death(cluster: Cluster, people: Client) -> None:
+def test_new_leader_serves_soon_after_leader_crash(cluster: Cluster, people: Client) -> None:
     writers = hammer(people)
     advanced(writers, 20)
     leader = cluster.leader()
@@ -44,7 +44,7 @@ def test_nothing_acknowledged_is_lost_when_all_nodes_die_at_once(cluster: Cluste
         assert contents(fresh) == before
 
 
-def test_a_node_that_was_away_comes_back_with_everything(cluster: Cluster, people: Client) -> None:
+def test_restarted_node_catches_up(cluster: Cluster, people: Client) -> None:
     away = cluster.followers()[0]
     cluster.nodes[away].kill()
     writers = hammer(people)

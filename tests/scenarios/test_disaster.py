@@ -59,8 +59,8 @@ def numbers_in(survivor: Survivor) -> set[int]:
     found = {int(number) for number in _NUMBER.findall(tail)}
     store = Store(survivor.store.parent) if survivor.store else None
     if store is not None:
-        with store.view() as view:
-            for cluster in view.class_clusters(DATABASE, "Person"):
+        with store.open_view() as view:
+            for cluster in view.list_class_clusters(DATABASE, "Person"):
                 for batch in view.scan_cluster(DATABASE, cluster):
                     found.update(int(_NUMBER.search(record.body)[1]) for record in batch)  # type: ignore[index]
         store.close()
@@ -72,7 +72,7 @@ def people_of(client: Client) -> set[int]:
 
 
 @pytest.mark.timeout(240)
-def test_two_of_three_are_lost_under_writers(tmp_path: Path, daemons: list[Daemon]) -> None:
+def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemons: list[Daemon]) -> None:
     new, cluster = tmp_path / "new", Cluster(tmp_path)
     with cluster, cluster.client(timeout_s=5) as client:
         make_database(client, people=500)
@@ -128,7 +128,7 @@ def test_two_of_three_are_lost_under_writers(tmp_path: Path, daemons: list[Daemo
 
 
 @pytest.mark.timeout(120)
-def test_salvage_may_be_killed_and_is_refused_while_the_cluster_lives(tmp_path: Path, daemons: list[Daemon]) -> None:
+def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons: list[Daemon]) -> None:
     with Cluster(tmp_path) as cluster:
         with cluster.client() as client:
             make_database(client, people=200)
@@ -138,7 +138,7 @@ def test_salvage_may_be_killed_and_is_refused_while_the_cluster_lives(tmp_path: 
         refused = quiesce("salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is ClusterAlive, refused
         assert not new.exists()
-    command = [sys.executable, "-m", "quiesce", "salvage", str(old), "--data", str(new), "--yes"]
+    command = [sys.executable, "-m", "quiesce_tools", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
         # SIGKILL, at different steps.
         run = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -156,7 +156,7 @@ def test_salvage_may_be_killed_and_is_refused_while_the_cluster_lives(tmp_path: 
 
 
 @pytest.mark.timeout(120)
-def test_a_directory_that_was_put_back_is_noticed_and_stays_out(tmp_path: Path) -> None:
+def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
     """A snapshot of a virtual machine that somebody restored: the node lacks what it has acknowledged since."""
     with Cluster(tmp_path) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=100)
@@ -183,7 +183,7 @@ def test_a_directory_that_was_put_back_is_noticed_and_stays_out(tmp_path: Path) 
         assert len(contents(client, "later")) == 1000
 
 
-def test_what_cannot_be_salvaged(tmp_path: Path) -> None:
+def test_unsalvageable_directories_are_rejected(tmp_path: Path) -> None:
     refused = quiesce("salvage", str(tmp_path), "--dry-run")
     assert refused.failure is FileUnusable
     assert "not the data directory of a node" in refused.error

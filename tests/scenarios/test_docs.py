@@ -212,7 +212,9 @@ def chapter(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     ],
     indirect=["chapter"],
 )
-def test_a_guide_does_what_it_says(chapter: str, codes: set[int], reader: Reader, project_root: Path) -> None:
+def test_guide_commands_print_documented_output(
+    chapter: str, codes: set[int], reader: Reader, project_root: Path
+) -> None:
     guide = (project_root / "docs" / "guide" / f"{chapter}.md").read_text()
     assert reader.follow(guide) > 4
     assert set(reader.interrupt()) <= codes
@@ -220,7 +222,7 @@ def test_a_guide_does_what_it_says(chapter: str, codes: set[int], reader: Reader
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("page", ["README.md", "docs/guide/client.md"])
-def test_the_examples_in_python_print_what_they_say(reader: Reader, project_root: Path, page: str) -> None:
+def test_python_examples_print_documented_output(reader: Reader, project_root: Path, page: str) -> None:
     quickstart = (project_root / "docs" / "guide" / "quickstart.md").read_text()
     reader.do(reader.here(next(step for step in steps(quickstart) if step.text == "quiesce up")))
     examples = reader.here(program((project_root / page).read_text()))

@@ -121,7 +121,7 @@ def outcome_of(cluster: Cluster, drill_id: str) -> str:
     return next((str(one["outcome"]) for one in found if one["id"] == drill_id), "")
 
 
-def test_a_good_snapshot_is_verified_and_nothing_is_left_of_the_drill(cluster: Cluster) -> None:
+def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None:
     snapshot_id = backup(cluster)
     before_ms = time.time_ns() // 1_000_000
     answer = drills(cluster, "run", "--output", "json")
@@ -146,7 +146,7 @@ def test_a_good_snapshot_is_verified_and_nothing_is_left_of_the_drill(cluster: C
     assert drills(cluster, "run", "--policy", "nobody").failure is UnknownPolicy
 
 
-def test_a_flipped_byte_of_a_pack_is_named_and_the_snapshot_is_verified_no_more(
+def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     cluster: Cluster,
 ) -> None:
     repository = cluster.directory / "damaged"
@@ -168,7 +168,7 @@ def test_a_flipped_byte_of_a_pack_is_named_and_the_snapshot_is_verified_no_more(
     assert left_on_disk(cluster) == []
 
 
-def test_a_policy_tells_how_long_ago_its_snapshots_were_proven_and_raises_its_alarm(cluster: Cluster) -> None:
+def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> None:
     assert policies(cluster, "create", "nightly", "--cron", "0 2 1 1 *", "--drill-cron", "0 5 1 1 *").code == 0
     try:
         early = drills(cluster, "run", "--policy", "nightly")
@@ -201,7 +201,7 @@ def test_a_policy_tells_how_long_ago_its_snapshots_were_proven_and_raises_its_al
         policies(cluster, "delete", "nightly", "--yes")
 
 
-def test_a_coordinator_that_is_killed_in_a_drill_leaves_nothing(cluster: Cluster) -> None:
+def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster) -> None:
     snapshot_id = backup(cluster)
     drill_id = in_restore(cluster, snapshot_id)
     assert left_on_disk(cluster)
@@ -219,7 +219,7 @@ def test_a_coordinator_that_is_killed_in_a_drill_leaves_nothing(cluster: Cluster
     assert verified_ms(cluster, snapshot_id)
 
 
-def test_a_coordinator_that_is_stopped_in_a_drill_cleans_up_itself(cluster: Cluster) -> None:
+def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     drill_id = in_restore(cluster)
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import FileUnusable, InvalidOption, UnknownClass
-from quiesce.orientdb import survey_export
+from quiesce_core.orientdb import survey_export
 from tests.paths import ROOT
 from tests.scenarios.cli import quiesce, user_environment
 from tests.scenarios.cluster import Cluster
@@ -38,7 +38,7 @@ def commands() -> list[str]:
     return [line for block in blocks for line in block.splitlines() if line]
 
 
-def test_the_guides_commands(cluster: Cluster, tmp_path: Path) -> None:
+def test_guide_commands_produce_importable_files(cluster: Cluster, tmp_path: Path) -> None:
     found = commands()
     assert len(found) >= 8
     (tmp_path / "password.txt").write_text("correct horse\n")
@@ -68,7 +68,7 @@ def shell(cluster: Cluster, line: str, where: Path) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
-def test_an_export_goes_through_a_pipe_into_an_import(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_can_be_piped_into_import(cluster: Cluster, tmp_path: Path) -> None:
     line = "quiesce export petshop - {} | quiesce import - --database {}"
     for name, option in (("packed", ""), ("plain", "--plain")):
         code, out, err = shell(cluster, line.format(option, name), tmp_path)
@@ -81,7 +81,7 @@ def test_an_export_goes_through_a_pipe_into_an_import(cluster: Cluster, tmp_path
     assert "standard input ends too early, at byte 0" in err
 
 
-def test_standard_output_that_takes_no_data(cluster: Cluster, tmp_path: Path) -> None:
+def test_unwritable_standard_output_fails_export(cluster: Cluster, tmp_path: Path) -> None:
     code, _, err = shell(cluster, "quiesce export world - > /dev/full", tmp_path)
     assert code == FileUnusable.exit_code
     assert "the disk is full" in err.splitlines()[-1]
@@ -94,7 +94,7 @@ def test_standard_output_that_takes_no_data(cluster: Cluster, tmp_path: Path) ->
     assert "Compressed data is not written to a terminal" in out + err
 
 
-def test_a_file_for_an_older_version(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_targets_older_engine_version(cluster: Cluster, tmp_path: Path) -> None:
     version = ("--orientdb-version", "2.2", "--cluster", cluster.addresses)
     answer = quiesce("export", "world", str(tmp_path / "w"), *version, timeout_s=120)
     assert answer.code == 0, answer.error
@@ -106,7 +106,7 @@ def test_a_file_for_an_older_version(cluster: Cluster, tmp_path: Path) -> None:
     assert moved == {4}
 
 
-def test_what_there_is_not(cluster: Cluster, tmp_path: Path) -> None:
+def test_unknown_class_or_section_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     for error, options in ((UnknownClass, ["--include-class", "Dgo"]), (InvalidOption, ["--only", "record"])):
         answer = quiesce("export", "petshop", str(tmp_path / "x"), *options, "--cluster", cluster.addresses)
         assert answer.failure is error

@@ -13,9 +13,9 @@ import pytest
 
 from quiesce import RID, Client
 from quiesce.errors import QuiesceError
-from quiesce.orientdb import ExportReader
 from quiesce.records import create, delete, update
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce_core.orientdb import ExportReader
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 
@@ -124,7 +124,7 @@ def exported(cluster: Cluster, path: Path) -> tuple[int, dict[RID, int]]:
     return int(json.loads(answer.output.strip().splitlines()[-1])["index"]), found
 
 
-def test_an_export_under_load_is_the_store_at_its_index(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_under_load_matches_store_at_its_log_index(cluster: Cluster, tmp_path: Path) -> None:
     with cluster.client() as client:
         client.create_database("load")
         client.alter_schema("load", [SchemaChange(create_class=ClassDefinition(name="Thing"))])

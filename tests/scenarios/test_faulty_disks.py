@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import Client, create
 from quiesce.errors import DamagedStore, DiskFailed, ExitCode, OutOfService
-from quiesce.rpc import error_of
+from quiesce.rpc import from_rpc_error
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -44,7 +44,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
     ids=["fsync of the log", "write to the log", "fsync of the WAL", "fsync of a table"],
 )
-def test_an_error_of_the_disk_ends_the_node_and_nothing_is_lost(
+def test_disk_error_stops_node_without_data_loss(
     cluster: Cluster, people: Client, shim: Path, monkeypatch: pytest.MonkeyPatch, rule: str, flushes: bool, named: str
 ) -> None:
     node = cluster.followers()[0]
@@ -89,7 +89,7 @@ def flip(path: Path, byte: int) -> None:
         file.write(bytes((value ^ 4,)))
 
 
-def test_a_read_that_meets_damage_is_answered_by_others_and_the_node_ends(tmp_path: Path) -> None:
+def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         node = cluster.followers()[0]
         daemon = cluster.nodes[node]
@@ -110,7 +110,7 @@ def test_a_read_that_meets_damage_is_answered_by_others_and_the_node_ends(tmp_pa
         with blocking_channel(cluster.members[node]) as channel, pytest.raises(grpc.RpcError) as refusal:
             for _ in record_pb2_grpc.RecordsStub(channel).Scan(request, timeout=30):
                 pass
-        error = error_of(refusal.value, addresses=cluster.members[node])
+        error = from_rpc_error(refusal.value, addresses=cluster.members[node])
         assert isinstance(error, OutOfService), error
         assert table.name in str(error)
         assert contents(client) == before
@@ -121,7 +121,7 @@ def test_a_read_that_meets_damage_is_answered_by_others_and_the_node_ends(tmp_pa
         assert contents(client) == before
 
 
-def test_a_damaged_wal_costs_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+def test_corrupt_wal_loses_no_acknowledged_write(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, 100)
         writers = hammer(client, 3)

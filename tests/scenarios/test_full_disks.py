@@ -68,7 +68,7 @@ def disk(cluster: Cluster, node: int, client: Client) -> node_pb2.DiskSpace:
     return status.disk if status is not None else node_pb2.DiskSpace()
 
 
-def test_full_disks_one_after_the_other_then_all(cluster: Cluster, people: Client) -> None:
+def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, people: Client) -> None:
     with cluster.client(timeout_s=2) as asking:
         write_people(people, 100)
         writers = hammer(people, 3)
@@ -139,9 +139,7 @@ def test_full_disks_one_after_the_other_then_all(cluster: Cluster, people: Clien
         check_all(writers, contents(people))
 
 
-def test_a_disk_that_others_fill_ends_the_process_which_waits_for_room_and_goes_on(
-    cluster: Cluster, people: Client
-) -> None:
+def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluster: Cluster, people: Client) -> None:
     writers = hammer(people, 3)
     advanced(writers)
     node = cluster.followers()[0]

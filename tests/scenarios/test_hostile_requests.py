@@ -24,11 +24,11 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from quiesce import AsyncClient
 from quiesce.client import Backups
-from quiesce.daemon.process import resident_bytes
 from quiesce.errors import ServerOverloaded
-from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, REQUEST_BYTES_OF, REQUESTS_MEMORY
+from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, REQUEST_BYTES_BY_METHOD, REQUESTS_MEMORY
 from quiesce.records import create
-from quiesce.rpc import error_of, open_channel
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce_core.daemon.process import read_resident_bytes
 from tests.scenarios.cluster import Cluster, without_test_certificate
 from tests.scenarios.frames import Connection
 from tests.scenarios.metrics import scrape
@@ -111,7 +111,7 @@ class Memory:
             task.cancel()
 
     def _now(self) -> list[int]:
-        return [resident_bytes(Path(f"/proc/{pid}/status")) for pid in self._pids]
+        return [read_resident_bytes(Path(f"/proc/{pid}/status")) for pid in self._pids]
 
 
 class Others:
@@ -182,7 +182,7 @@ class Others:
                 try:
                     await stub.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
                 except grpc.RpcError as error:
-                    if not isinstance(error_of(error, addresses="the server"), ServerOverloaded):
+                    if not isinstance(from_rpc_error(error, addresses="the server"), ServerOverloaded):
                         raise
                     await asyncio.sleep(0.1)
                 else:
@@ -241,7 +241,10 @@ async def empty_elements(address: str, methods: list[str]) -> object:
     """
     async with Connection(address) as connection:
         for method in methods:
-            stream, size = connection.call(method), REQUEST_BYTES_OF.get(method, REQUEST_BYTES + len(EMPTY_FIELD))
+            stream, size = (
+                connection.call(method),
+                REQUEST_BYTES_BY_METHOD.get(method, REQUEST_BYTES + len(EMPTY_FIELD)),
+            )
             await connection.send(stream, message(EMPTY_FIELD * (size // len(EMPTY_FIELD))), end=True)
             await connection.end_of(stream, DEADLINE_S)
     return None

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import create
 from quiesce.errors import HistoryConflict, SeveralClusters, WrongCluster
-from quiesce.repository import open_repository
+from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -64,14 +64,14 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         run(cluster, *shlex.split(remedy), "--yes")
         new = back_up(cluster)
     repository = open_repository(cluster.repository)
-    assert repository.snapshot_ids() == {old, new}
+    assert repository.list_snapshot_ids() == {old, new}
     with pytest.raises(SeveralClusters):
-        repository.find("latest")
+        repository.find_snapshot("latest")
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_the_lives_of_a_cluster_with_one_configuration_and_one_coordinator(tmp_path: Path) -> None:
+def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Path) -> None:
     repository = open_repository(tmp_path / "repository", create=True)
     with Cluster(tmp_path) as cluster:
 
@@ -82,7 +82,7 @@ def test_the_lives_of_a_cluster_with_one_configuration_and_one_coordinator(tmp_p
         write(cluster, "shop")
         run(cluster, "policies", "create", "nightly", "--every", "1d", "--keep-last", "1", "--retries", "0")
         run_policy("published")
-        first = repository.find("latest")
+        first = repository.find_snapshot("latest")
 
         # Installed again: the policy raises its alarm, and the snapshot stays.
         wipe(cluster)
@@ -91,7 +91,7 @@ def test_the_lives_of_a_cluster_with_one_configuration_and_one_coordinator(tmp_p
         run(cluster, "policies", "create", "nightly", "--every", "1d", "--keep-last", "1", "--retries", "0")
         run_policy("new-history")
         assert "ALARM" in run(cluster, "policies")
-        assert repository.snapshot_ids() == {first.snapshot_id}
+        assert repository.list_snapshot_ids() == {first.snapshot_id}
 
         # Restored: the nodes start a second time, and `latest` follows the history.
         wipe(cluster)
@@ -107,7 +107,7 @@ def test_the_lives_of_a_cluster_with_one_configuration_and_one_coordinator(tmp_p
         wait_for_coordinator(cluster, 2)
         run(cluster, "policies", "resume", "nightly")
         run_policy("published")
-        second = repository.find("latest")
+        second = repository.find_snapshot("latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)
         assert "would go" not in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
         run(cluster, "snapshots", "hand-over", "--cluster-id", first.cluster_id[:8], "--yes")
@@ -123,12 +123,12 @@ def test_the_lives_of_a_cluster_with_one_configuration_and_one_coordinator(tmp_p
         cluster.nodes[1].kill()
         cluster.start()
         wait_for_coordinator(cluster, 3)
-        assert back_up(cluster) == repository.find("latest").snapshot_id
-        assert len(repository.find("latest").ancestors) == 2
+        assert back_up(cluster) == repository.find_snapshot("latest").snapshot_id
+        assert len(repository.find_snapshot("latest").ancestors) == 2
 
 
 @pytest.mark.long
-def test_a_cluster_that_was_set_back_is_refused_also_after_its_log_has_grown(tmp_path: Path) -> None:
+def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster:
         cluster.kill()
         shutil.copytree(cluster.data(1), tmp_path / "copy")
@@ -146,4 +146,4 @@ def test_a_cluster_that_was_set_back_is_refused_also_after_its_log_has_grown(tmp
         run(cluster, "snapshots", "new-history", "--yes")
         repository = open_repository(cluster.repository)
         current = repository.read_manifest(back_up(cluster))
-    assert repository.find("latest", current.cluster_name) == current
+    assert repository.find_snapshot("latest", current.cluster_name) == current

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.store.store import Store
 from quiesce.errors import DuplicateKey
-from quiesce.limits import INDEXED_AT_ONCE
+from quiesce.limits import INDEX_BUILD_BATCH_RECORDS
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -18,7 +18,7 @@ from tests.scenarios.people import DATABASE, check_all, contents, hammer, make_d
 
 def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
-        make_database(client, 10 * INDEXED_AT_ONCE)
+        make_database(client, 10 * INDEX_BUILD_BATCH_RECORDS)
         writers = hammer(client, 2)
 
         def build() -> bool:
@@ -32,7 +32,7 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
             until(begun, 30, "the first step")
             cluster.nodes[leader].kill()
             store = Store(cluster.data(leader) / "store")
-            interrupted = bool(store.state.databases[DATABASE].builds)
+            interrupted = bool(store.state.databases[DATABASE].building_indexes)
             store.close()
             cluster.nodes[leader].start()
             assert made.result(60) == "Person.name"

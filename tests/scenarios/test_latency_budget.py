@@ -12,9 +12,9 @@ import pytest
 
 from quiesce.errors import InvalidConfiguration, InvalidRequest, LeaseLost, QuiesceError
 from quiesce.records import create
-from quiesce.repository import open_repository
 from quiesce.v1 import backup_pb2
 from quiesce.v1.node_pb2 import SnapshotProgress
+from quiesce_core.repository import open_repository
 from tests.scenarios.backup import Backup, read_until
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -99,16 +99,16 @@ def test_a_backup_with_an_impossible_budget_succeeds_at_the_lowest_rate(cluster:
     assert json.loads(job.output)["clients"]["min_rate"] == FLOOR
 
 
-def test_a_node_tells_what_its_clients_wait(cluster: Cluster) -> None:
+def test_node_reports_client_latency(cluster: Cluster) -> None:
     with load(cluster), cluster.client() as client:
         leader = cluster.leader()
-        since = {node: client.admin.client_latency(node).second for node in cluster.members}
+        since = {node: client.admin.get_client_latency(node).second for node in cluster.members}
         writes = dict.fromkeys(cluster.members, 0)
         reads = dict.fromkeys(cluster.members, 0)
 
         def told() -> bool:
             for node, known in since.items():
-                answer = client.admin.client_latency(node, since=known)
+                answer = client.admin.get_client_latency(node, since=known)
                 assert answer.second >= known
                 since[node] = answer.second
                 writes[node] += sum(answer.writes.calls)
@@ -122,7 +122,7 @@ def test_a_node_tells_what_its_clients_wait(cluster: Cluster) -> None:
             assert [writes[node] for node in cluster.members if node != leader] == [0, 0]
 
 
-def test_a_rate_that_is_changed_is_taken_up_at_once_and_from_the_lease_s_holder_only(cluster: Cluster) -> None:
+def test_rate_change_applies_immediately_and_only_from_lease_holder(cluster: Cluster) -> None:
     # At this rate the first page alone would take half an hour.
     backup = Backup(cluster, rate_limit=1_000, repository="slow")
     job = backup.wait_for("snapshot")
@@ -144,7 +144,7 @@ def test_a_rate_that_is_changed_is_taken_up_at_once_and_from_the_lease_s_holder_
 
 
 @pytest.mark.parametrize("text", ["-50ms", "0ms", "0s", "50", "soon", "0.2ms", "2m", "ms", ""])
-def test_a_budget_that_is_none_is_refused_before_anything_happens(cluster: Cluster, text: str) -> None:
+def test_invalid_budget_is_rejected_before_backup_starts(cluster: Cluster, text: str) -> None:
     address = ("--coordinator", cluster.coordinator_address)
     answer = quiesce("backup", f"--latency-budget={text}", *address)
     assert (answer.code, answer.output) == (2, "")
@@ -157,7 +157,7 @@ def test_a_budget_that_is_none_is_refused_before_anything_happens(cluster: Clust
         assert "latency_budget" in answer.error
 
 
-def test_a_policy_has_a_budget(cluster: Cluster) -> None:
+def test_policy_accepts_latency_budget(cluster: Cluster) -> None:
     address = ("--coordinator", cluster.coordinator_address)
     made = quiesce("policies", "create", "gentle", "--every", "1h", "--latency-budget", "1ms", *address)
     assert made.code == 0, made.error

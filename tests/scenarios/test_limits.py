@@ -12,7 +12,7 @@ from grpc_status import rpc_status
 
 from nodes.service.requests import CLUSTER_ID_KEY
 from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, Overloaded, ScanStalled, WrongCluster
-from quiesce.rpc import error_of
+from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed
@@ -66,7 +66,7 @@ async def records(nodes):
     return next(each.records for each in found.clusters if each.id == 3)
 
 
-async def test_a_write_is_applied_once_through_a_change_of_leader_and_a_restart_of_all(nodes, cluster):
+async def test_write_is_applied_once_across_leader_change_and_full_restart(nodes, cluster):
     leader = nodes[await leader_of(nodes)]
     opened = await typed(leader.records.OpenSession(record_pb2.OpenSessionRequest(client="test"), timeout=10))
     request = write_request(b"once", session_id=opened.session_id, sequence=1)
@@ -91,7 +91,7 @@ async def test_a_write_is_applied_once_through_a_change_of_leader_and_a_restart_
     assert await records(nodes) == before + 2
 
 
-async def test_a_stale_read_that_names_an_index_sees_what_it_made_on_every_node(nodes):
+async def test_stale_read_with_log_index_sees_that_write_on_every_node(nodes):
     leader = nodes[await leader_of(nodes)]
     for number in range(30):
         written = await typed(leader.records.Write(write_request(b"%d" % number), timeout=10))
@@ -111,7 +111,7 @@ async def test_a_stale_read_that_names_an_index_sees_what_it_made_on_every_node(
         assert isinstance(error, DeadlineExceeded)
 
 
-async def test_reads_on_any_node_see_what_was_written_before_and_after_a_change_of_leader(nodes):
+async def test_reads_on_any_node_see_writes_across_leader_change(nodes):
     for number in range(3):
         leader = nodes[await leader_of(nodes)]
         written = await typed(leader.records.Write(write_request(b"%d" % number), timeout=10))
@@ -128,7 +128,7 @@ async def test_reads_on_any_node_see_what_was_written_before_and_after_a_change_
         await handing_over
 
 
-async def test_a_follower_reads_no_batch_and_says_at_once_who_leads(nodes):
+async def test_follower_rejects_batch_unread_and_names_leader(nodes):
     leader = nodes[await leader_of(nodes)]
     follower = next(node for node in nodes.values() if node is not leader)
     error = await refusal(follower.begins("/quiesce.v1.Records/Write", timeout=10))
@@ -140,7 +140,7 @@ async def test_a_follower_reads_no_batch_and_says_at_once_who_leads(nodes):
 
 
 @pytest.mark.usefixtures("fixed_window")
-async def test_one_scan_too_many_is_refused_and_scans_that_nobody_reads_end(nodes):
+async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     leader = nodes[await leader_of(nodes)]
     for _ in range(8):
         await typed(leader.records.Write(write_request(bytes(2 << 20)), timeout=30))
@@ -152,7 +152,7 @@ async def test_one_scan_too_many_is_refused_and_scans_that_nobody_reads_end(node
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await one_more.read()
     assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert isinstance(error_of(failed.value, addresses="-"), Overloaded)
+    assert isinstance(from_rpc_error(failed.value, addresses="-"), Overloaded)
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in rpc_status.from_call(failed.value).details)
     assert retry.retry_delay.ToMilliseconds() > 0

@@ -8,10 +8,10 @@ import pytest
 
 from nodes.store import keys
 from nodes.store.engine import META, Engine
-from nodes.store.store import Files, directory_in_use
+from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import LeaseInUse
-from quiesce.repository import open_repository
 from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 
@@ -19,10 +19,10 @@ from tests.scenarios.cluster import Cluster
 def advance_log_time(cluster: Cluster, days: int) -> None:
     """Leave the only node of a cluster as a clock would that was ahead for a moment."""
     cluster.nodes[1].stop()
-    directory = directory_in_use(cluster.data(1) / "store", Files())
+    directory = find_current_directory(cluster.data(1) / "store", StoreFileSystem())
     assert directory is not None
     engine = Engine(directory)
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     engine.add_changes(batch, {META: {keys.CLOCK: (clock_ms() + days * DAY_MS).to_bytes(8, "big")}})
     engine.write(batch)
     engine.sync()

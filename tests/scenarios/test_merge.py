@@ -10,11 +10,11 @@ import pytest
 
 from quiesce import Client
 from quiesce.errors import DatabaseNotImporting, DuplicateKey, DuplicateKeyInExport, InvalidDocument, UnfinishedImport
-from quiesce.orientdb.reader import ExportReader
 from quiesce.records import create
 from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce_core.orientdb.reader import ExportReader
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
@@ -33,7 +33,7 @@ def documents(client: Client) -> dict[RID, Document]:
     return {rid: decode_document(body) for rid, (_, body) in contents(client).items()}
 
 
-def test_a_graph_comes_into_a_database_whose_ids_are_taken(cluster: Cluster, shared: Path) -> None:
+def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, shared: Path) -> None:
     """Edges are compared by the names at both ends. OrientDB's own import changes 7,606 of them."""
     path = shared / "orientdb-exports" / "arcadedb-small-3.1.13.json.gz"
     with cluster.client() as client:

@@ -17,7 +17,7 @@ from tests.scenarios.metrics import dashboard_queries, exported, rule_expression
 EVERY = policy_pb2.Schedule(every_ms=3_600_000)
 
 
-def test_policies_and_nodes_are_shown_also_where_the_cluster_is_gone(tmp_path: Path, project_root: Path) -> None:
+def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
     with Cluster(tmp_path, metrics=True, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
         with BlockingPolicies(cluster.coordinator_address) as policies:
@@ -70,7 +70,7 @@ def test_policies_and_nodes_are_shown_also_where_the_cluster_is_gone(tmp_path: P
         assert value(coordinator, "policy_success_age_seconds", "hourly") < 120, "what was known stays known"
 
 
-def test_an_address_that_is_none_or_in_use(tmp_path: Path) -> None:
+def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:
     node = ("node", "--node-id", "1", "--data", str(tmp_path / "n"), "--metrics", "nowhere")
     answer = quiesce(*node, "--members", "1=127.0.0.1:7999", "--cluster-id", "metrics")
     assert answer.failure is InvalidConfiguration

@@ -24,9 +24,9 @@ from quiesce.errors import (
     UnknownNode,
     WrongCluster,
 )
-from quiesce.repository import open_repository
 from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce_core.repository import open_repository
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed
 
@@ -83,7 +83,7 @@ async def give_back(nodes, epoch):
     await typed(leader.node.Undrain(node_pb2.UndrainRequest(epoch=epoch), timeout=10))
 
 
-async def test_every_node_reads_what_the_leader_wrote_and_only_it_writes(nodes):
+async def test_all_nodes_read_and_only_leader_writes(nodes):
     await database(nodes, "plain")
     leader = await leader_of(nodes)
     ids = await put(nodes[leader], "plain", b"one", b"two")
@@ -99,7 +99,7 @@ async def test_every_node_reads_what_the_leader_wrote_and_only_it_writes(nodes):
                 await put(node, "plain", b"three")
 
 
-async def test_wrong_requests_are_refused_by_name(nodes):
+async def test_invalid_requests_get_typed_errors(nodes):
     await database(nodes, "edge")
     leader = nodes[await leader_of(nodes)]
     with pytest.raises(UnknownDatabase, match="nowhere"):
@@ -114,7 +114,7 @@ async def test_wrong_requests_are_refused_by_name(nodes):
         await collected(leader.node.Restore(node_pb2.RestoreNodeRequest(), timeout=10))
 
 
-async def test_a_drained_node_sends_reads_elsewhere_and_comes_back_caught_up(nodes):
+async def test_drained_node_redirects_reads_and_catches_up(nodes):
     await database(nodes, "drained")
     leader_id = await leader_of(nodes)
     leader = nodes[leader_id]
@@ -157,7 +157,7 @@ async def test_a_drained_node_sends_reads_elsewhere_and_comes_back_caught_up(nod
     assert isinstance(await refusal(leader.node.Checkpoint(checkpoint, timeout=10)), LeaseLost)
 
 
-async def test_a_snapshot_is_made_of_the_checkpoint_of_the_lease_only(nodes, cluster):
+async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     await database(nodes, "snap")
     leader_id = await leader_of(nodes)
     leader = nodes[leader_id]
@@ -198,7 +198,7 @@ async def count(out_id, nodes, name, *, before):
     return sum(cluster.records for found in answer.databases for cluster in found.clusters) - before
 
 
-async def test_a_leader_out_of_rotation_hands_over_and_writes_go_on(nodes):
+async def test_drained_leader_transfers_leadership_and_writes_continue(nodes):
     await database(nodes, "handover")
     leader_id = await leader_of(nodes)
     lease = await typed(nodes[leader_id].node.Drain(drain(leader_id), timeout=10))
@@ -211,7 +211,7 @@ async def test_a_leader_out_of_rotation_hands_over_and_writes_go_on(nodes):
     await nodes[leader_id].is_in(SERVING)
 
 
-async def test_a_lease_that_nobody_renews_ends_by_itself_without_writes(nodes):
+async def test_unrenewed_lease_expires_without_writes(nodes):
     leader_id = await leader_of(nodes)
     out = next(node for node_id, node in nodes.items() if node_id != leader_id)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
@@ -222,7 +222,7 @@ async def test_a_lease_that_nobody_renews_ends_by_itself_without_writes(nodes):
     assert time.monotonic() - began > 1.5
 
 
-async def test_a_long_scan_is_cut_and_does_not_hold_up_a_drain(nodes):
+async def test_long_scan_is_aborted_and_does_not_block_drain(nodes):
     await database(nodes, "long")
     leader_id = await leader_of(nodes)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
@@ -239,7 +239,7 @@ async def test_a_long_scan_is_cut_and_does_not_hold_up_a_drain(nodes):
     await nodes[out_id].is_in(SERVING)
 
 
-async def test_with_one_out_of_rotation_and_another_dead_writes_go_on(nodes, cluster):
+async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, cluster):
     """P4: a drained node still stores and votes."""
     await database(nodes, "weaker")
     leader_id = await leader_of(nodes)
@@ -310,7 +310,7 @@ async def test_kill_of_the_leader_under_load_loses_nothing_acknowledged(nodes, c
         assert bodies == [body for _, body in acknowledged]
 
 
-async def test_after_a_kill_of_all_everything_acknowledged_is_there(nodes, cluster):
+async def test_acknowledged_writes_survive_kill_of_all_nodes(nodes, cluster):
     await database(nodes, "all-killed")
     leader = nodes[await leader_of(nodes)]
     ids = await put(leader, "all-killed", *[b"%d" % number for number in range(100)])
@@ -323,7 +323,7 @@ async def test_after_a_kill_of_all_everything_acknowledged_is_there(nodes, clust
         assert await get(node, "all-killed", ids) == [b"%d" % number for number in range(100)]
 
 
-async def test_sigterm_hands_leadership_over_and_ends_with_0(nodes, cluster):
+async def test_sigterm_transfers_leadership_and_exits_with_0(nodes, cluster):
     leader_id = await leader_of(nodes)
     stopping = asyncio.create_task(asyncio.to_thread(cluster.nodes[leader_id].stop))
     rest = {node_id: node for node_id, node in nodes.items() if node_id != leader_id}

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import AwaitingRestore, LeaseLost, NotAwaitingRestore, SnapshotWorkerFailed
-from quiesce.repository import open_repository
-from quiesce.snapshot import decode_manifest
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce_core.repository import open_repository
+from quiesce_core.snapshot import decode_manifest
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.raw import collected, leader_of, raw_nodes, refusal, soon, typed
 
@@ -123,7 +123,7 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
     assert [entry.snapshot_id for entry in open_repository(cluster.repository).list_snapshots()] == []
 
 
-async def test_new_nodes_are_filled_by_a_snapshot_and_become_a_cluster_of_their_own(cluster, nodes, tmp_path):
+async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp_path):
     await filled(nodes, "moved")
     leader, out_id, epoch = await marked(nodes)
     reports = await collected(nodes[out_id].node.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))

@@ -75,14 +75,14 @@ def test_a_wrong_configuration_names_the_key(start, arguments, new, words):
     assert not start.data.exists()
 
 
-def test_peers_that_never_come(start):
+def test_start_with_unreachable_peers(start):
     daemon = start("--require-leader-within=1s")
     assert daemon.wait_for_failure() is PeersUnreachable
     assert "Start the other nodes" in daemon.tail()
     assert "Traceback" not in daemon.log.read_text()
 
 
-def test_one_daemon_a_directory_and_it_stays_who_it_was(start, tmp_path):
+def test_data_directory_is_locked_and_keeps_its_identity(start, tmp_path):
     first = start()
     until(lambda: "listening" in first.tail(), 20, "the first daemon listens")
     second = start(f"--listen=127.0.0.1:{free_ports(3)[2]}")
@@ -99,7 +99,7 @@ def test_one_daemon_a_directory_and_it_stays_who_it_was(start, tmp_path):
     assert start(new=False, data=tmp_path / "data").running
 
 
-def test_a_directory_of_something_else_is_left_alone(start):
+def test_foreign_directory_is_not_modified(start):
     start.data.mkdir()
     (start.data / "photo.jpg").write_bytes(b"x")
     daemon = start()
@@ -107,7 +107,7 @@ def test_a_directory_of_something_else_is_left_alone(start):
     assert sorted(entry.name for entry in start.data.iterdir()) == ["photo.jpg"]
 
 
-def test_systemd_hears_of_start_progress_and_stop(start, tmp_path, monkeypatch):
+def test_systemd_is_notified_of_start_progress_and_stop(start, tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(20)
@@ -121,7 +121,7 @@ def test_systemd_hears_of_start_progress_and_stop(start, tmp_path, monkeypatch):
         assert b"STOPPING=1" in iter(lambda: systemd.recv(99), b"")
 
 
-def test_a_damaged_log_is_said_to_be_so(start):
+def test_damaged_log_is_reported(start):
     daemon = start(alone=True)
     until(lambda: "listening" in daemon.tail(), 20, "the daemon listens")
     daemon.kill()

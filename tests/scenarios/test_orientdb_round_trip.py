@@ -17,7 +17,7 @@ from quiesce.errors import (
     QuiesceError,
     UnknownDatabase,
 )
-from quiesce.orientdb import compare_exports
+from quiesce_core.orientdb import compare_exports
 from tests.comparison import compare_with_database
 from tests.paths import ROOT
 from tests.scenarios.cli import quiesce
@@ -74,7 +74,7 @@ def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path
     assert texts[0] == texts[1]
 
 
-def test_every_version_comes_in(cluster: Cluster, shared: Path, tmp_path: Path) -> None:
+def test_every_export_version_is_imported(cluster: Cluster, shared: Path, tmp_path: Path) -> None:
     folder = shared / "orientdb-exports"
     for path in sorted([*folder.glob("[!w]*.json*"), *folder.glob("*/*.json*")]):
         done(cluster, "import", str(path), "--database", "any")
@@ -100,7 +100,7 @@ def begun(client: Client) -> bool:
         return False
 
 
-def test_ctrl_c_takes_back_what_was_written(cluster: Cluster, tmp_path: Path) -> None:
+def test_ctrl_c_rolls_back_import(cluster: Cluster, tmp_path: Path) -> None:
     arguments = ["import", str(WORLD), "--include-class=City", "--database", "half", "--cluster", cluster.addresses]
     running = Daemon(arguments, tmp_path / "import.log")
     running.start()

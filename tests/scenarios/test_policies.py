@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
-from quiesce.repository import open_repository
 from quiesce.v1 import backup_pb2
+from quiesce_core.repository import open_repository
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -55,7 +55,7 @@ def copied(cluster: Cluster, name: str) -> bool:
     return answer.code == 0 and not any(one["behind"] for one in json.loads(answer.output)["copies"])
 
 
-def test_a_policy_from_its_creation_to_its_end(cluster: Cluster) -> None:
+def test_policy_lifecycle(cluster: Cluster) -> None:
     answer = policies(cluster, "create", "nightly", "--cron", "30 2 * * *", "--zone", "Europe/Berlin")
     assert answer.code == 0, answer.error
     assert policies(cluster, "create", "nightly", "--every", "1h").failure is PolicyExists
@@ -90,7 +90,7 @@ def test_a_policy_from_its_creation_to_its_end(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_the_clock_starts_also_runs_that_were_due_while_no_coordinator_ran(cluster: Cluster) -> None:
+def test_scheduler_starts_runs_missed_during_coordinator_downtime(cluster: Cluster) -> None:
     assert policies(cluster, "create", "often", "--every", "1m", "--retry-pause", "1s").code == 0
     try:
         due_ms = int(str(shown(cluster, "often")["next_ms"]))
@@ -103,7 +103,7 @@ def test_the_clock_starts_also_runs_that_were_due_while_no_coordinator_ran(clust
         policies(cluster, "delete", "often", "--yes")
 
 
-def test_a_coordinator_that_is_killed_in_a_run_goes_on_with_it_after_its_restart(cluster: Cluster) -> None:
+def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -> None:
     with cluster.client() as client:
         expected = contents(client)
     # Empty: in the usual one the pages are there already. At this pace the snapshot takes seconds.

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from quiesce import create
-from quiesce.cli.main import run
 from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
-from quiesce.repository import open_repository
-from quiesce.repository.keys import create_repository, generate_key
-from quiesce.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_tools.cli.main import run
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 
@@ -48,7 +48,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
             client.write("shop", [create({"text": "canary"}, class_name="Note")])
         assert run(["backup", "--output", "json"]) == 0
         assert json.loads(capsys.readouterr().out.splitlines()[-1])["snapshot"]["encrypted"]
-        assert open_repository(cluster.repository).find("latest").repositories
+        assert open_repository(cluster.repository).find_snapshot("latest").repositories
 
         shutil.rmtree(cluster.repository)
         with pytest.raises(RepositoryMissing) as lost:

@@ -36,7 +36,9 @@ indexing.fold_case = lambda text: text.casefold().replace({CAPITAL!a}, {SMALL!a}
 
 
 def run(python: str, *arguments: str | Path) -> str:
-    done = subprocess.run([python, "-m", "quiesce", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT)
+    done = subprocess.run(
+        [python, "-m", "quiesce_tools", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -89,7 +89,7 @@ class Accounts(threading.Thread):
                 self.ended.wait(0.01)
 
 
-def test_amounts_that_move_always_have_the_same_sum(cluster: Cluster) -> None:
+def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
     accounts = Accounts(cluster)
     accounts.start()
     branches = [f"branch {number}" for number in range(4)]
@@ -113,7 +113,7 @@ def test_amounts_that_move_always_have_the_same_sum(cluster: Cluster) -> None:
         accounts.join(20)
 
 
-async def test_a_query_that_is_given_up_leaves_no_view_open(cluster: Cluster) -> None:
+async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     async with AsyncClient(cluster.addresses) as client:
         for _ in range(6):
             # Given up after a row, and cancelled before the first one.
@@ -172,7 +172,7 @@ def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
     cluster.wait_until_serving()
 
 
-def test_a_node_that_dies_ends_only_queries_that_have_rows(cluster: Cluster) -> None:
+def test_node_crash_fails_only_queries_that_returned_rows(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client(timeout_s=30) as client:
         queries = [client.query("bank", "SELECT number FROM Person") for _ in cluster.members]
@@ -208,7 +208,7 @@ def test_a_node_that_dies_ends_only_queries_that_have_rows(cluster: Cluster) -> 
     cluster.wait_until_serving()
 
 
-def test_a_query_may_be_slow_but_not_stand_still(tmp_path: Path) -> None:
+def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
     options = {"scan-stall": "4s", "max-scans": "1"}
     with Cluster(tmp_path, size=1, node_options=options) as small, small.client(timeout_s=60) as client:
         client.create_database("bank")

@@ -16,8 +16,8 @@ import pytest
 from quiesce.client import BlockingPolicies
 from quiesce.errors import ConfirmationRequired, DamagedObject, LastSnapshot, QuiesceError, SnapshotPinned
 from quiesce.records import create
-from quiesce.repository import open_repository, storage, verify_snapshot
-from quiesce.repository.removal import live_pins
+from quiesce_core.repository import open_repository, storage, verify_snapshot
+from quiesce_core.repository.removal import list_active_pins
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
@@ -58,7 +58,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
             client.write(DATABASE, [create(person(n), class_name="Person") for n in numbers])
 
 
-def test_rules_pins_and_what_is_left(cluster: Cluster, tmp_path: Path) -> None:
+def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: Path) -> None:
     command(cluster, "policies", "create", "nightly", "--cron", "0 3 * * *", "--keep-last", "2")
     assert "Keeps:        last 2" in command(cluster, "policies", "show", "nightly").output
     run(cluster, "nightly")
@@ -105,11 +105,11 @@ def test_rules_pins_and_what_is_left(cluster: Cluster, tmp_path: Path) -> None:
     verify_snapshot(open_repository(repository), kept[2])
     answer = quiesce("restore", kept[2], "--repository", repository, "--data", str(tmp_path / "restored"))
     assert answer.code == 0, answer.error
-    assert live_pins(open_repository(repository), 0) == []
+    assert list_active_pins(open_repository(repository), 0) == []
 
     # A snapshot that disappears is reported until it is given up. None of those that were deleted above is.
     command(cluster, "snapshots")
-    open_repository(repository).objects.delete(storage.manifest(kept[2]))
+    open_repository(repository).objects.delete(storage.format_manifest_name(kept[2]))
     command(cluster, "backup")
     until(lambda: quiesce("snapshots", "--coordinator", cluster.coordinator_address).code != 0, 30, "it is missed")
     assert f"{kept[2]}.manifest" in command(cluster, "snapshots", failure=DamagedObject).error
@@ -128,13 +128,13 @@ def workers(cluster: Cluster) -> list[int]:
     return [child for child in children if b"--snapshot-id=" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
-def test_what_a_worker_that_stands_still_may_reuse_does_not_go(cluster: Cluster) -> None:
+def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -> None:
     before = snapshots(cluster)
     write(cluster, 20_000, 2_000)
     repository = open_repository(cluster.repository)
     arguments = ["backup", "--rate-limit", "60k", "--coordinator", cluster.coordinator_address]
     backup = subprocess.Popen(
-        [sys.executable, "-m", "quiesce", *arguments],
+        [sys.executable, "-m", "quiesce_tools", *arguments],
         cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
@@ -161,7 +161,7 @@ def test_what_a_worker_that_stands_still_may_reuse_does_not_go(cluster: Cluster)
         assert len(contents(client)) == repository.read_manifest(made).totals.records
 
 
-def test_a_coordinator_that_is_killed_while_it_removes(cluster: Cluster) -> None:
+def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", "0 3 * * *")
     for number in range(5):
         write(cluster, 30_000 + number, 1)

@@ -15,8 +15,8 @@ import pytest
 from quiesce import Client, create
 from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticated, QuiesceError, TooManyLogIns
 from quiesce.rpc import tls
-from quiesce.rpc.access import needed_right
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
+from quiesce_core.server.access import get_required_right
 from scripts.generate_rights import methods
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -37,7 +37,7 @@ def nobody(cluster: Cluster) -> Iterator[str]:
 
 
 def channel_to(address: str) -> grpc.Channel:
-    credentials = tls.channel_credentials()
+    credentials = tls.create_channel_credentials()
     assert credentials is not None
     return grpc.secure_channel(address, credentials, options=[("grpc.ssl_target_name_override", tls.DNS_NAME)])
 
@@ -55,7 +55,7 @@ def refusal(channel: grpc.Channel, method: str, token: str) -> grpc.StatusCode |
     return None
 
 
-def test_no_method_serves_a_stranger_or_a_user_without_rights(cluster: Cluster, nobody: str) -> None:
+def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: Cluster, nobody: str) -> None:
     with (
         cluster.client() as client,
         channel_to(cluster.coordinator_address) as coordinator,
@@ -64,17 +64,17 @@ def test_no_method_serves_a_stranger_or_a_user_without_rights(cluster: Cluster, 
         before = contents(client)
         for method in methods():
             # `quiesce web` offers the service Query. It passes the token on to the nodes.
-            if needed_right(method) == RIGHT_PUBLIC or ".Query/" in method:
+            if get_required_right(method) == RIGHT_PUBLIC or ".Query/" in method:
                 continue
             channel = coordinator if method.split("/")[1].rpartition(".")[2] in OF_COORDINATOR else leader
             for wrong in ("", "made-up"):
                 assert refusal(channel, method, wrong) is grpc.StatusCode.UNAUTHENTICATED, method
-            if needed_right(method) != RIGHT_CONNECT:
+            if get_required_right(method) != RIGHT_CONNECT:
                 assert refusal(channel, method, nobody) is grpc.StatusCode.PERMISSION_DENIED, method
         assert contents(client) == before
 
 
-def test_a_token_ends_everywhere(cluster: Cluster) -> None:
+def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.users.create("ada", password=PASSWORD, roles=[ROLE_WRITER])
         token = client.users.log_in("ada", PASSWORD).token
@@ -114,7 +114,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
             web.write("shop", [create({"name": "Ada"}, class_name="Person")])
 
 
-def test_nobody_guesses_a_password(cluster: Cluster) -> None:
+def test_password_guessing_is_throttled(cluster: Cluster) -> None:
     with cluster.client(timeout_s=3) as client:
         client.users.create("mallory", password=PASSWORD)
         errors: list[type[QuiesceError]] = []
@@ -130,7 +130,8 @@ def test_nobody_guesses_a_password(cluster: Cluster) -> None:
 
         def recorded() -> bool:
             return any(
-                entry.call == "Users/LogIn" and entry.subject["name"] == "mallory" for entry in client.audit.entries()
+                entry.call == "Users/LogIn" and entry.subject["name"] == "mallory"
+                for entry in client.audit.list_entries()
             )
 
         until(recorded, 5, "the refused log-ins are in the audit log")

@@ -138,7 +138,7 @@ def continue_later(route: Route) -> None:
     route.continue_()
 
 
-def test_each_view_of_the_status_page_answers_during_a_backup(status: Page, address: str, cluster: Cluster) -> None:
+def test_each_status_page_view_responds_during_backup(status: Page, address: str, cluster: Cluster) -> None:
     """The rate of the second backup makes it last until it is cancelled."""
 
     def open_view(name: str) -> None:
@@ -229,7 +229,7 @@ def test_the_graph_grows_by_the_neighbours_of_a_vertex(page: Page, address: str)
     vertex.nth(1).wait_for()
 
 
-def test_a_page_of_another_site_cannot_send_a_command(browser: Browser, address: str, cluster: Cluster) -> None:
+def test_cross_site_command_is_refused(browser: Browser, address: str, cluster: Cluster) -> None:
     """A browser sends such a request without asking the server first, because its body is plain text."""
 
     class Site(http.server.BaseHTTPRequestHandler):

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from quiesce import create
-from quiesce.addresses import INTERNAL_OFFSET
-from quiesce.certificates import create_authority, issue
-from quiesce.cli.main import run
+from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError, WrongCertificate
-from quiesce.repository.keys import create_repository, generate_key
 from quiesce.rpc import tls
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_tools.cli.main import run
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 
@@ -30,7 +30,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with an authority, and with one certificate that all daemons use."""
     directory = tmp_path_factory.mktemp("certificates")
     create_authority(directory)
-    issue(directory, "daemon", directory / "daemon", days=1)
+    issue_certificate(directory, "daemon", directory / "daemon", days=1)
     return directory
 
 
@@ -42,7 +42,7 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUIESCE_KEY_FILE", str(key))
         patch.setenv("QUIESCE_CERTIFICATES", str(certificates / "daemon"))
-        patch.setattr(tls, "_own", None)
+        patch.setattr(tls, "_process_credentials", None)
         cluster = Cluster(directory, node_options=options, coordinator_options=options)
         create_repository(str(cluster.repository), {"cluster": key.read_text()}, 1)
         with cluster:
@@ -51,7 +51,7 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 def trusting(authority: Path | None, patch: pytest.MonkeyPatch) -> None:
     """Let this process trust another authority, or none."""
-    patch.setattr(tls, "_own", None)
+    patch.setattr(tls, "_process_credentials", None)
     patch.delenv("QUIESCE_CERTIFICATES")
     if authority is not None:
         patch.setenv("QUIESCE_CA", str(authority))
@@ -89,8 +89,8 @@ def test_clients_without_the_authority_are_refused_with_the_reason(
 
 def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     create_authority(tmp_path)
-    issue(tmp_path, "node-2", tmp_path / "node-2", days=1)
-    issue(tmp_path, "daemon", tmp_path / "daemon", days=1)
+    issue_certificate(tmp_path, "node-2", tmp_path / "node-2", days=1)
+    issue_certificate(tmp_path, "daemon", tmp_path / "daemon", days=1)
     node = cluster.nodes[3]
     option = node.arguments.index("--certificates") + 1
     right, node.arguments[option] = node.arguments[option], str(tmp_path / "daemon")
@@ -136,7 +136,7 @@ def test_the_authority_and_all_certificates_are_replaced_without_a_failed_call(
     # It contains only the new authority.
     context = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
     context.load_cert_chain(certificates / "daemon" / "tls.crt", certificates / "daemon" / "tls.key")
-    for at in (int(port), int(port) + INTERNAL_OFFSET):
+    for at in (int(port), int(port) + INTERNAL_PORT_OFFSET):
         with (
             socket.create_connection((host, at), 30) as plain,
             context.wrap_socket(plain, server_hostname=tls.DNS_NAME) as connection,

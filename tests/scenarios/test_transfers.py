@@ -22,7 +22,7 @@ from quiesce.errors import (
     UnfinishedImport,
     UnknownDatabase,
 )
-from quiesce.orientdb import survey_export
+from quiesce_core.orientdb import survey_export
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
@@ -81,7 +81,7 @@ async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, obj
     return report
 
 
-def test_in_and_out_without_a_common_file_system(cluster: Cluster, tmp_path: Path) -> None:
+def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path: Path) -> None:
     answer = imported(cluster, WORLD, "world", "--include-class=Airport")
     assert answer.code == 0, answer.error
     lines = [json.loads(line) for line in answer.output.splitlines()]
@@ -101,7 +101,7 @@ def test_in_and_out_without_a_common_file_system(cluster: Cluster, tmp_path: Pat
 
 
 @pytest.mark.parametrize("error", [MalformedExport, DuplicateKeyInExport, TransferRefused])
-def test_errors_arrive_as_they_are(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
+def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
     path = tmp_path / "bad.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
     if error is MalformedExport:
@@ -119,7 +119,7 @@ def test_errors_arrive_as_they_are(cluster: Cluster, tmp_path: Path, error: type
     assert "bad" not in names(cluster)
 
 
-def test_options_and_what_was_skipped_arrive(cluster: Cluster, tmp_path: Path) -> None:
+def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path) -> None:
     path, skipped = tmp_path / "x.json.gz", tmp_path / "skipped"
     text = gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"')
     path.write_bytes(gzip.compress(text, 1))
@@ -150,7 +150,7 @@ def test_a_caller_that_is_killed_leaves_nothing(cluster: Cluster, tmp_path: Path
     cluster.check_alive()
 
 
-def test_a_caller_that_sends_half_a_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
@@ -164,7 +164,7 @@ def test_a_caller_that_sends_half_a_file(cluster: Cluster, tmp_path: Path) -> No
     assert "half" not in names(cluster)
 
 
-def test_there_are_only_so_many_at_a_time(cluster: Cluster) -> None:
+def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
     async def three() -> None:
         async with Transfers(cluster.coordinator_address) as transfers:
             streams = [transfers.import_file(WORLD, f"many{number}") for number in range(3)]
@@ -179,7 +179,7 @@ def test_there_are_only_so_many_at_a_time(cluster: Cluster) -> None:
     assert not [name for name in names(cluster) if name.startswith("many")]
 
 
-def test_a_coordinator_that_is_killed_leaves_what_the_next_import_discards(cluster: Cluster, tmp_path: Path) -> None:
+def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, tmp_path: Path) -> None:
     running = begun(cluster, tmp_path / "import.log")
     cluster.coordinator.kill()
     assert running.wait(60) == Unavailable.exit_code, running.tail()

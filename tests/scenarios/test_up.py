@@ -28,7 +28,7 @@ class Up:
     def __init__(self, directory: Path, first_port: int) -> None:
         self.arguments = ["up", "--data", str(directory), "--first-port", str(first_port), "--output", "json"]
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "quiesce", *self.arguments], stdout=subprocess.PIPE, text=True
+            [sys.executable, "-m", "quiesce_tools", *self.arguments], stdout=subprocess.PIPE, text=True
         )
         self.messages: list[str] = []
         self.facts = self._ready()
@@ -91,13 +91,13 @@ def new_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def test_a_cluster_lives_and_dies_with_its_command(tmp_path: Path, ups: list[Up]) -> None:
+def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, ups: list[Up]) -> None:
     directory = tmp_path / "cluster"
     ups.append(up := Up(directory, free_port_range(4)))
     assert sorted(up.pids) == ["coordinator", "node-1", "node-2", "node-3"]
     members = list(up.facts["members"].values())
 
-    second = subprocess.run([sys.executable, "-m", "quiesce", *up.arguments], capture_output=True, check=False)
+    second = subprocess.run([sys.executable, "-m", "quiesce_tools", *up.arguments], capture_output=True, check=False)
     assert second.returncode == DirectoryInUse.exit_code
 
     with Client(members, timeout_s=20) as client:

@@ -17,12 +17,12 @@ import grpc
 import pytest
 
 from quiesce import AsyncClient
-from quiesce.certificates import create_authority, issue
 from quiesce.limits import HTTP_TRANSFERS
-from quiesce.orientdb import export_database
-from quiesce.rpc import error_of, tls
+from quiesce.rpc import from_rpc_error, tls
 from quiesce.v1 import access_pb2, query_pb2_grpc
 from quiesce.v1.query_pb2 import CommandRequest, CommandResponse, SelectRequest
+from quiesce_core.orientdb import export_database
+from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.paths import EXAMPLES
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster, free_ports
@@ -115,7 +115,7 @@ def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -
         ):
             with pytest.raises(grpc.RpcError) as refused:
                 call()
-            assert error_of(refused.value, addresses="web").reason() == reason
+            assert from_rpc_error(refused.value, addresses="web").reason() == reason
         assert command(ada, "DELETE FROM Counter WHERE at IS NOT NULL OR text IS NOT NULL").count == 101
     with cluster.client() as client:
         for name, token in zip(("ada", "bob"), tokens, strict=True):
@@ -130,7 +130,7 @@ def operation(kind: str, record: dict[str, Any]) -> dict[str, Any]:
     return {"type": kind, "record": record}
 
 
-def test_one_of_several_clients_wins_with_each_version(web: Web) -> None:
+def test_exactly_one_concurrent_update_wins_per_version(web: Web) -> None:
     created = web.ask("POST", "/document/shop", {"@class": "Counter", "n": 0})[1]
     path = f"/document/shop/{created['@rid'][1:]}"
 
@@ -214,7 +214,7 @@ def test_an_import_fills_an_empty_database(web: Web) -> None:
     assert web.ask("POST", "/import/orders", export)[0] == 500
 
 
-def test_exports_of_clients_that_leave_take_no_place(web: Web, cluster: Cluster) -> None:
+def test_exports_of_disconnected_clients_release_their_slots(web: Web, cluster: Cluster) -> None:
     with cluster.client() as client:
         client.create_database("large")
         client.command("large", "CREATE CLASS Blob")
@@ -228,7 +228,7 @@ def test_exports_of_clients_that_leave_take_no_place(web: Web, cluster: Cluster)
         connection.close()
 
 
-def test_a_dead_node_is_not_noticed(web: Web, cluster: Cluster) -> None:
+def test_node_failure_is_invisible_to_clients(web: Web, cluster: Cluster) -> None:
     killed = cluster.followers()[0]
     cluster.nodes[killed].kill()
     for number in range(10):
@@ -237,9 +237,9 @@ def test_a_dead_node_is_not_noticed(web: Web, cluster: Cluster) -> None:
     cluster.start()
 
 
-def test_other_machines_need_https(cluster: Cluster, tmp_path: Path) -> None:
+def test_remote_clients_need_https(cluster: Cluster, tmp_path: Path) -> None:
     authority = create_authority(tmp_path)
-    issue(authority.parent, "web", tmp_path / "web", days=2, hosts=("localhost",))
+    issue_certificate(authority.parent, "web", tmp_path / "web", days=2, hosts=("localhost",))
     (port,) = free_ports(1)
     options = ["--cluster", cluster.addresses, "--listen", f"0.0.0.0:{port}"]
     refused = quiesce("web", *options)

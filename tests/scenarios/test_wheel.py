@@ -16,7 +16,7 @@ from tests.paths import ROOT
 from tests.scenarios.cluster import free_port_range
 
 pytestmark = pytest.mark.guide
-PACKAGES = ("quiesce", "nodes", "coordinator")
+PACKAGES = ("quiesce", "quiesce_core", "nodes", "coordinator", "quiesce_tools")
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def test_the_wheel_has_each_file_of_the_packages(wheel: Path) -> None:
 
 def test_a_cluster_of_the_wheel_is_backed_up_and_restored(python: Path, tmp_path: Path) -> None:
     environment = {"PATH": os.defpath, "HOME": str(tmp_path)}
-    quiesce = [str(python), "-m", "quiesce"]
+    quiesce = [str(python), "-m", "quiesce_tools"]
 
     def run(*arguments: str) -> bytes:
         return subprocess.check_output([*quiesce, *arguments], env=environment, cwd=tmp_path)

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.simulation.plan import plan
-from tests.simulation.world import STEPS, Result, simulate
+from tests.simulation.plan import generate_plan
+from tests.simulation.simulator import STEPS, Result, simulate
 
 _SAID_EVERY_S = 20.0
 
@@ -57,7 +57,7 @@ def _report(results: Iterable[Result], steps: int, most_failures: int) -> int:
         if result.broken is not None:
             failed += 1
             print(f"\nseed {result.seed} broke a promise at step {result.step}, the {done}. seed:\n  {result.broken}")
-            print(f"  faults: {plan(result.seed).faults}")
+            print(f"  faults: {generate_plan(result.seed).faults}")
             command = f"python -m tests.simulation --first {result.seed} --seeds 1 --steps {steps} --trace"
             print(f"  again:  {command}\n", flush=True)
             if failed >= most_failures:

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quiesce._native import describe_snapshot
 from quiesce.errors import DiskFailed
-from tests.simulation.engine import Image
+from quiesce_core._native import describe_snapshot
+from tests.simulation.engine import StoreImage
 from tests.simulation.violation import require
 
 if TYPE_CHECKING:
-    from tests.simulation.files import SimulatedFiles
-    from tests.simulation.node import Node
+    from tests.simulation.files import SimulatedFileSystem
+    from tests.simulation.node import SimulatedNode
     from tests.simulation.observed import ObservedState
 
 # Times in ticks: until an unused checkpoint is removed, until a transfer fails, before a retry, and for the transfer.
@@ -25,10 +25,10 @@ _TRAVELS = 10
 _LEFT_BEHIND = 0.2
 
 
-class Checkpoints:
+class SimulatedStateTransfer:
     """Does the work of CheckpointSender and CheckpointReceiver, but sends whole files instead of chunks."""
 
-    def __init__(self, node: Node, state: ObservedState, files: SimulatedFiles) -> None:
+    def __init__(self, node: SimulatedNode, state: ObservedState, files: SimulatedFileSystem) -> None:
         self._node = node
         self._state = state
         self._files = files
@@ -52,7 +52,7 @@ class Checkpoints:
 
     # --- making and removing
 
-    def make(self) -> None:
+    def start_checkpoint(self) -> None:
         """Create a checkpoint of the current state."""
         self._later(1, self._attempt(self._make))
 
@@ -63,10 +63,10 @@ class Checkpoints:
         directory = node.root / "raft" / "outgoing" / str(self._made)
         try:
             self._files.make_directory(directory.parent)
-            made = self._state.checkpoint(directory)
+            made = self._state.create_checkpoint(directory)
         except DiskFailed:
             self._files.remove_tree(directory)
-            self._later(_PAUSE, lambda: node.post(lambda: node.replica.checkpoint_gone(None)))
+            self._later(_PAUSE, lambda: node.post(lambda: node.replica.on_checkpoint_removed(None)))
             return
         node.world.trace(node.id, f"checkpoint of {made.index} made")
         node.world.counts["checkpoints"] += 1
@@ -75,7 +75,7 @@ class Checkpoints:
         else:
             self._there[made.index] = directory
             self._expire(made.index, directory)
-        node.post(lambda: node.replica.checkpoint_made(made))
+        node.post(lambda: node.replica.on_checkpoint_created(made))
 
     def _expire(self, index: int, directory: Path) -> None:
         def expired() -> None:
@@ -90,10 +90,10 @@ class Checkpoints:
     def _forget(self, index: int) -> None:
         if index in self._there:
             directory = self._there.pop(index)
-            self._node.post(lambda: self._node.replica.checkpoint_gone(index))
+            self._node.post(lambda: self._node.replica.on_checkpoint_removed(index))
             self._files.remove_tree(directory)
 
-    def supersede(self, index: int) -> None:
+    def supersede_checkpoint(self, index: int) -> None:
         """Stop sending a checkpoint that is older than the beginning of the log, and remove it."""
         directory = self._there.pop(index, None)
         if directory is not None:
@@ -104,7 +104,7 @@ class Checkpoints:
 
     # --- sending
 
-    def send(self, to: int, index: int, message: bytes) -> None:
+    def start_transfer(self, to: int, index: int, message: bytes) -> None:
         """Send the checkpoint of an index with its Raft message. An earlier transfer to the same peer is stopped."""
         node, world = self._node, self._node.world
         # Stop the earlier transfer without a report to the replica.
@@ -115,7 +115,7 @@ class Checkpoints:
             self._report(to, arrived=False)
             return
         image = node.disk.names[self._there[index]]
-        assert isinstance(image, Image)
+        assert isinstance(image, StoreImage)
         peer, life, tables = world.nodes[to], node.life, image.newest
         self._users[index] = self._users.get(index, 0) + 1
         over = False
@@ -140,7 +140,7 @@ class Checkpoints:
 
         def arrive() -> None:
             if peer.up and node.id not in peer.peers.removed:
-                peer.checkpoints.receive(Image(tables, synced=False), message, index, answer)
+                peer.checkpoints.receive(StoreImage(tables, synced=False), message, index, answer)
 
         self._sending[to] = index, end
         world.trace(node.id, f"-> {to} checkpoint of {index}")
@@ -151,18 +151,18 @@ class Checkpoints:
             node.world.scheduler.after(node.rng.randint(0, 2 * _STALLED * world.plan.tick_us), arrive)
         node.later(_STALLED * world.plan.tick_us, end)
 
-    def break_off(self) -> None:
+    def cancel_transfers(self) -> None:
         """Stop all transfers, because this node is not the leader."""
         for _, end in list(self._sending.values()):
             end()
 
     def _report(self, to: int, *, arrived: bool) -> None:
         node = self._node
-        self._later(0 if arrived else _PAUSE, lambda: node.post(lambda: node.replica.checkpoint_sent(to, arrived)))
+        self._later(0 if arrived else _PAUSE, lambda: node.post(lambda: node.replica.on_checkpoint_sent(to, arrived)))
 
     # --- receiving
 
-    def receive(self, image: Image, message: bytes, index: int, done: Callable[[bool], None]) -> None:
+    def receive(self, image: StoreImage, message: bytes, index: int, done: Callable[[bool], None]) -> None:
         """Write a checkpoint to the disk, and install it."""
         if self._receiving:
             done(False)
@@ -188,6 +188,6 @@ class Checkpoints:
             require(describe_snapshot(message)[1] == index, "the message is of another snapshot")
             node.world.counts["installs"] += 1
             node.world.trace(node.id, f"checkpoint of {index} received")
-            node.post(lambda: node.replica.install(directory, message, index, ended))
+            node.post(lambda: node.replica.install_checkpoint(directory, message, index, ended))
 
         node.attempt(write)

@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from nodes.store import StoreView
-from quiesce.client.writes import Session
+from quiesce.client.writes import ClientSession
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import OpenSessionRequest
 from tests.simulation.effects import ask
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
-    from tests.simulation.world import World
+    from tests.simulation.node import SimulatedNode
+    from tests.simulation.simulator import Simulator
 
 _TRIES = 4
 
@@ -30,14 +30,14 @@ class Request:
     deadline: int
     # Whether a retry after a lost answer is safe.
     again: bool
-    session: Session | None = None
+    session: ClientSession | None = None
     attempt: int = 0
     unsure: bool = False
     done: bool = False
 
 
 @dataclass(slots=True)
-class Question:
+class ClientRead:
     """A read of a client."""
 
     look: Callable[[StoreView], None]
@@ -49,14 +49,14 @@ class Question:
 
 
 @dataclass(slots=True)
-class Client:
+class SimulatedClient:
     """Sends requests and reads. The workload decides what to send."""
 
     name: str
-    world: World
+    world: Simulator
     rng: random.Random
     patience_us: int
-    session: Session | None = None
+    session: ClientSession | None = None
     opening: bool = False
     leader: int = 0
     waiting: list[Callable[[], None]] = field(default_factory=list)
@@ -70,14 +70,14 @@ class Client:
     def write(self, command: Command, ended: Callable[[Outcome | None], None], *, deadline: int | None = None) -> None:
         """Send a write in the session of this client. If there is no session, open one first."""
         deadline = deadline or self._deadline()
-        if self.session is None or self.session.room <= 0:
+        if self.session is None or self.session.free_slots <= 0:
             self.waiting.append(lambda: self.write(command, ended, deadline=deadline))
             self._open()
             return
         session = self.session
         request = command.write
         request.session_id = session.session_id
-        request.sequence = session.begin()
+        request.sequence = session.allocate_sequence()
         request.acknowledged_through = session.acknowledged_through
         self._try(Request(command, ended, deadline, True, session))
 
@@ -89,7 +89,7 @@ class Client:
         def opened(outcome: Outcome | None) -> None:
             self.opening = False
             if outcome is not None and outcome.HasField("open_session"):
-                self.session = Session(outcome.open_session.session_id)
+                self.session = ClientSession(outcome.open_session.session_id)
                 waiting, self.waiting = self.waiting, []
                 for go_on in waiting:
                     go_on()
@@ -98,7 +98,7 @@ class Client:
 
         self.request(Command(open_session=OpenSessionRequest(client=self.name)), opened, again=True)
 
-    def _target(self) -> Node:
+    def _target(self) -> SimulatedNode:
         ids = self.world.ids
         return self.world.nodes[self.leader if self.leader in ids else self.rng.choice(ids)]
 
@@ -171,16 +171,16 @@ class Client:
     def _end(self, request: Request, outcome: Outcome | None) -> None:
         request.done = True
         if request.session is not None:
-            request.session.settle(request.command.write.sequence)
+            request.session.settle_sequence(request.command.write.sequence)
         request.ended(outcome)
 
     # --- reads
 
     def read(self, look: Callable[[StoreView], None], failed: Callable[[], None], *, stale: bool) -> None:
         """Read at any node. Either `look` is called once with the view, or `failed` is called."""
-        self._ask(Question(look, failed, stale, self._deadline()))
+        self._ask(ClientRead(look, failed, stale, self._deadline()))
 
-    def _ask(self, question: Question) -> None:
+    def _ask(self, question: ClientRead) -> None:
         scheduler = self.world.scheduler
         if question.done:
             return

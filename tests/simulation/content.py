@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from nodes.state import ReplicatedState
 from nodes.store import keys
 from nodes.store.engine import META, PAGES, RECORDS
-from quiesce._native import record_hash
+from quiesce_core._native import record_hash
 from tests.simulation.engine import Tables
 from tests.simulation.schema import BALANCE, DATABASE, INDEXED, Clusters
 from tests.simulation.violation import require
@@ -86,7 +86,7 @@ def _check_indexes(
     records: Mapping[tuple[int, int], tuple[int, bytes]],
     indexed: list[tuple[int, str, str]],
 ) -> None:
-    with state.store.view() as view:
+    with state.store.open_view() as view:
         for cluster, index, field in indexed:
             expected: dict[object, set[tuple[int, int]]] = {}
             for rid, (_, body) in records.items():

@@ -60,7 +60,7 @@ class Directory:
         """Note that a part of the content is about to be removed."""
 
 
-class Thing(Directory):
+class OpaqueDirectory(Directory):
     """Base class of directories that are simulated as a whole, such as the directory of a store."""
 
 

@@ -9,10 +9,10 @@ import zlib
 from pathlib import Path
 
 from nodes.raft.log import (
-    APPEND,
+    APPEND_RECORD,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
-    STATE,
+    STATE_RECORD,
     HardState,
     LogState,
     SegmentHeader,
@@ -21,7 +21,7 @@ from nodes.raft.log import (
     decode_record_header,
 )
 from tests.simulation.disk import File, SimulatedDisk
-from tests.simulation.engine import Image, applied_of
+from tests.simulation.engine import StoreImage, applied_of
 
 
 class _Parsed:
@@ -45,8 +45,8 @@ class _Parsed:
             payload = data[at + RECORD_HEADER_BYTES : end]
             if zlib.crc32(payload, self.salt) != head.payload_crc:
                 break
-            self.records.append(LogState.decode(payload) if head.type == STATE else decode_append(payload))
-            assert head.type in (STATE, APPEND)
+            self.records.append(LogState.decode(payload) if head.type == STATE_RECORD else decode_append(payload))
+            assert head.type in (STATE_RECORD, APPEND_RECORD)
             at = end
         self.at += at
         return before
@@ -133,7 +133,7 @@ class DurableState:
         if not isinstance(current, File):
             return 0, 0
         image = self._disk.durable.get(self._store / bytes(current.data).decode().split()[0])
-        return applied_of(image.certain) if isinstance(image, Image) and not image.damaged else (0, 0)
+        return applied_of(image.certain) if isinstance(image, StoreImage) and not image.damaged else (0, 0)
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether an entry, or its effect on the store, would survive a power loss."""

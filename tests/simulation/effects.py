@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from nodes.raft.applier import Outcomes
-from nodes.raft.membership import kind_and_node
+from nodes.raft.membership import parse_membership_change
 from nodes.raft.node import PeerMessages, Proposal, WaitingReader
 from nodes.store import StoreView
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
@@ -20,7 +20,7 @@ from tests.simulation.messages import read_message
 from tests.simulation.violation import require
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.node import SimulatedNode
 
 # The answer to a client's request.
 Answer = Outcome | QuiesceError
@@ -29,7 +29,7 @@ _HOP_US = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PendingRead:
     """A read that waits for its barrier. `index` had been acknowledged to a client before the read began."""
 
     index: int
@@ -37,9 +37,9 @@ class Question:
 
 
 class NodeEffects:
-    """The effects of one life of a node: those of its replica (`Effects`), and the requests of clients."""
+    """The effects of one life of a node: those of its replica (`RaftEffects`), and the requests of clients."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: SimulatedNode) -> None:
         self._node = node
         self._world = node.world
         self._waiting: dict[int, Callable[[Answer], None]] = {}
@@ -69,13 +69,13 @@ class NodeEffects:
                 continue
             peer = world.nodes[to]
 
-            def arrive(peer: Node = peer, group: list[bytes] = group) -> None:
+            def arrive(peer: SimulatedNode = peer, group: list[bytes] = group) -> None:
                 if peer.up:
-                    peer.effects.hear(node.id, group, clock_ms)
+                    peer.effects.receive_messages(node.id, group, clock_ms)
 
             world.network.send(node.id, to, left_at, arrive, lost)
 
-    def hear(self, sender: int, group: list[bytes], clock_ms: int) -> None:
+    def receive_messages(self, sender: int, group: list[bytes], clock_ms: int) -> None:
         """Receive messages from a peer. If the peer was removed from the cluster, refuse them."""
         node, world = self._node, self._world
         if world.trace.on:
@@ -83,24 +83,28 @@ class NodeEffects:
                 world.trace(node.id, f"<- {sender} {read_message(message)}")
         if not node.peers.admits(sender, clock_ms):
             world.network.send(
-                node.id, sender, world.scheduler.now, lambda: world.nodes[sender].peers.refused_by(node.id), _nothing
+                node.id,
+                sender,
+                world.scheduler.now,
+                lambda: world.nodes[sender].peers.record_refusal(node.id),
+                _nothing,
             )
         elif group:
             node.post(PeerMessages(sender, group, sum(map(len, group))))
 
     def send_checkpoint(self, to: int, index: int, message: bytes) -> None:
-        self._node.checkpoints.send(to, index, message)
+        self._node.checkpoints.start_transfer(to, index, message)
 
-    def make_checkpoint(self) -> None:
-        self._node.checkpoints.make()
+    def create_checkpoint(self) -> None:
+        self._node.checkpoints.start_checkpoint()
 
     def supersede_checkpoint(self, index: int) -> None:
-        self._node.checkpoints.supersede(index)
+        self._node.checkpoints.supersede_checkpoint(index)
 
-    def probe(self) -> None:
+    def probe_peers(self) -> None:
         self._hop(self._node.peers.probe)
 
-    def discard(self, directory: Path) -> None:
+    def discard_checkpoint(self, directory: Path) -> None:
         node = self._node
 
         def remove() -> None:
@@ -108,12 +112,12 @@ class NodeEffects:
 
         node.later(0, remove)
 
-    def ask_acknowledged(self, leader: int) -> None:
+    def query_acknowledged_index(self, leader: int) -> None:
         """Ask the leader directly. Simulated disks keep synced data, so only a forged message can cause this call."""
         node, asked = self._node, self._world.nodes.get(leader)
         if asked is not None and asked.up:
-            term, index = asked.replica.acknowledged_by(node.id)
-            node.post(lambda: node.replica.check_acknowledged(leader, term, index))
+            term, index = asked.replica.get_acknowledged_position(node.id)
+            node.post(lambda: node.replica.check_log_has_acknowledged_entries(leader, term, index))
 
     # --- answers to waiting clients
 
@@ -122,23 +126,23 @@ class NodeEffects:
         for answer, outcome in found:
             self._hop(partial(answer, outcome))
 
-    def membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
+    def on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
         """Forward a membership change from the applier, in the same order as `Consensus`."""
         node = self._node
 
         def spread() -> None:
-            node.replica.membership_applied(index, membership)
+            node.replica.on_membership_applied(index, membership)
             if membership is not None:
-                self._hop(lambda: node.peers.follow(membership))
+                self._hop(lambda: node.peers.update_membership(membership))
             self.resolve(outcomes)
 
         node.post(spread)
 
-    def refuse(self, proposal_ids: list[int]) -> None:
+    def refuse_proposals(self, proposal_ids: list[int]) -> None:
         self._world.applied.refuse(proposal_ids)
-        self._fail(proposal_ids, self.elsewhere())
+        self._fail(proposal_ids, self.build_not_leader_error())
 
-    def fail(self, proposal_ids: list[int], error: QuiesceError) -> None:
+    def fail_proposals(self, proposal_ids: list[int], error: QuiesceError) -> None:
         self._fail(proposal_ids, error)
 
     def _fail(self, proposal_ids: Iterable[int], error: QuiesceError) -> None:
@@ -146,34 +150,34 @@ class NodeEffects:
             if (answer := self._waiting.pop(one, None)) is not None:
                 self._hop(partial(answer, error))
 
-    def release(self, readers: Sequence[object], index: int) -> None:
-        for reader in cast("Sequence[Question]", readers):
+    def release_readers(self, readers: Sequence[object], index: int) -> None:
+        for reader in cast("Sequence[PendingRead]", readers):
             self._check_read(reader, index)
             self._hop(partial(self._read, reader))
 
-    def _read(self, reader: Question) -> None:
-        with self._node.state.store.view() as view:
+    def _read(self, reader: PendingRead) -> None:
+        with self._node.state.store.open_view() as view:
             self._check_read(reader, view.applied[0])
             reader.answer(view)
 
-    def _check_read(self, reader: Question, index: int) -> None:
+    def _check_read(self, reader: PendingRead, index: int) -> None:
         require(
             index >= reader.index,
             f"node {self._node.id} lets a reader see {index}, who came after {reader.index} was acknowledged",
         )
 
-    def leader_changed(self) -> None:
+    def on_leader_changed(self) -> None:
         node, status = self._node, self._node.replica.status
         self._world.trace(node.id, f"role {status.role} in term {status.term}, leader {status.leader}")
         if status.role != NODE_ROLE_LEADER:
-            node.checkpoints.break_off()
+            node.checkpoints.cancel_transfers()
 
     def _hop(self, call: Callable[[], None]) -> None:
         self._node.later(self._node.disk.elapsed + _HOP_US, call)
 
     # --- requests of clients
 
-    def elsewhere(self) -> QuiesceError:
+    def build_not_leader_error(self) -> QuiesceError:
         """Return NotLeader if this node knows another leader, otherwise NoLeader."""
         node = self._node
         leader = node.replica.status.leader
@@ -192,14 +196,14 @@ class NodeEffects:
         command = Command(change_membership=change)
         data = self._accepted(command, answer)
         if data is not None:
-            kind, node_id = kind_and_node(change)
+            kind, node_id = parse_membership_change(change)
             replica = self._node.replica
             self._node.post(lambda: replica.change_membership(command.proposal_id, kind, node_id, data))
 
     def _accepted(self, command: Command, answer: Callable[[Answer], None]) -> bytes | None:
         node = self._node
         if node.replica.status.role != NODE_ROLE_LEADER:
-            answer(self.elsewhere())
+            answer(self.build_not_leader_error())
             return None
         node.log_clock.observe(node.state.store.state.log_time_ms)
         command.time_ms = node.log_clock.now_ms()
@@ -210,13 +214,13 @@ class NodeEffects:
     def read(self, answer: Callable[[StoreView | QuiesceError], None], *, stale: bool) -> None:
         """Call `answer` with a view: at once for a stale read, otherwise after a barrier."""
         if stale:
-            with self._node.state.store.view() as view:
+            with self._node.state.store.open_view() as view:
                 answer(view)
         else:
-            self._node.post(WaitingReader(Question(self._world.history.acknowledged, answer)))
+            self._node.post(WaitingReader(PendingRead(self._world.history.acknowledged, answer)))
 
 
-def ask(node: Node, call: Callable[[NodeEffects], None], answer: Callable[[QuiesceError], None]) -> None:
+def ask(node: SimulatedNode, call: Callable[[NodeEffects], None], answer: Callable[[QuiesceError], None]) -> None:
     """Call a node. If the node is down, the answer is Unavailable, as for a refused connection."""
     if node.up:
         call(node.effects)

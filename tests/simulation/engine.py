@@ -14,7 +14,7 @@ from typing import Any
 from nodes.store.engine import FAMILIES, META, Engine
 from nodes.store.keys import APPLIED, APPLIED_VALUE
 from quiesce.errors import DamagedStore, DirectoryInUse
-from tests.simulation.disk import SimulatedDisk, Thing
+from tests.simulation.disk import OpaqueDirectory, SimulatedDisk
 
 _MAX_VERSIONS = 64
 
@@ -63,7 +63,7 @@ def _progress(tables: Tables) -> tuple[int, int, int]:
     return (0, 0, 0) if value is None else APPLIED_VALUE.unpack(value)
 
 
-class Image(Thing):
+class StoreImage(OpaqueDirectory):
     """The directory of a store: its current content, and the versions that can remain after a power loss."""
 
     def __init__(self, tables: Tables | None = None, *, synced: bool = True) -> None:
@@ -103,7 +103,7 @@ class Image(Thing):
         self.versions = [self.versions[kept]]
 
 
-class Rows:
+class SimulatedIterator:
     """Replaces rocksdict's RdictIter."""
 
     def __init__(self, table: Table, end: bytes | None = None) -> None:
@@ -161,9 +161,9 @@ class SimulatedEngine(Engine):
         image = disk.names.get(directory)
         if image is None:
             disk.operation("create", directory)
-            image = Image()
+            image = StoreImage()
             disk.change(image, target=directory)
-        if not isinstance(image, Image) or image.damaged:
+        if not isinstance(image, StoreImage) or image.damaged:
             raise DamagedStore(path=directory, detail="files of it are missing")
         if image.opened:
             raise DirectoryInUse(path=directory, lock=directory / "LOCK")
@@ -182,22 +182,22 @@ class SimulatedEngine(Engine):
         for key in table.keys[bisect.bisect_left(table.keys, begin) : bisect.bisect_left(table.keys, end)]:
             yield key, table.rows[key]
 
-    def rows(self, family: str, end: bytes) -> Any:
-        return Rows(self.image.newest[family], end)
+    def open_iterator(self, family: str, end: bytes) -> Any:
+        return SimulatedIterator(self.image.newest[family], end)
 
-    def snapshots(self) -> Mapping[str, Any]:
+    def create_snapshots(self) -> Mapping[str, Any]:
         return self.image.newest
 
-    def iterators(self) -> dict[str, Any]:
-        return {name: Rows(table) for name, table in self.image.newest.items()}
+    def open_scan_iterators(self) -> dict[str, Any]:
+        return {name: SimulatedIterator(table) for name, table in self.image.newest.items()}
 
-    def sequence(self) -> int:
+    def get_sequence_number(self) -> int:
         return self._sequence
 
-    def new_batch(self) -> Any:
+    def create_batch(self) -> Any:
         return _Batch()
 
-    def target(self, batch: Any, family: str) -> None:
+    def select_column_family(self, batch: Any, family: str) -> None:
         batch.family = family
 
     def add_changes(self, batch: Any, families: Mapping[str, Mapping[bytes, bytes | None]]) -> None:
@@ -249,17 +249,17 @@ class SimulatedEngine(Engine):
     def flush(self) -> None:
         self.sync()
 
-    def checkpoint(self, directory: Path) -> None:
+    def create_checkpoint(self, directory: Path) -> None:
         self._disk.operation("checkpoint", directory)
         assert directory not in self._disk.names, f"{directory} exists"
-        self._disk.change(Image(self.image.newest), target=directory)
+        self._disk.change(StoreImage(self.image.newest), target=directory)
         self._disk.operation("checkpoint", directory)
         self._disk.sync_directory(directory.parent)
 
-    def link(self, directory: Path) -> None:
+    def create_unsynced_checkpoint(self, directory: Path) -> None:
         self._disk.operation("checkpoint", directory)
         assert directory not in self._disk.names, f"{directory} exists"
-        self._disk.change(Image(self.image.newest, synced=False), target=directory)
+        self._disk.change(StoreImage(self.image.newest, synced=False), target=directory)
         self._disk.operation("checkpoint", directory)
 
     def close(self) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
-    from tests.simulation.world import World
+    from tests.simulation.node import SimulatedNode
+    from tests.simulation.simulator import Simulator
 
 _HOUR_MS = 3_600_000
 _TEMPTED = 0.3
@@ -17,7 +17,7 @@ _TEMPTED = 0.3
 class FaultInjector:
     """Schedules the faults of a run."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Simulator) -> None:
         self._world = world
         self._rng = random.Random(f"{world.plan.seed} faults")
 
@@ -51,7 +51,7 @@ class FaultInjector:
 
         self._world.scheduler.after(self._rng.randint(1, 2 * every), happen)
 
-    def _node(self) -> Node:
+    def _node(self) -> SimulatedNode:
         """Return a random node that is up, with a preference for the leader. If no node is up, return any node."""
         up = [node for node in self._nodes() if node.up]
         leaders = [node for node in up if node.replica.status.role == 3]
@@ -59,7 +59,7 @@ class FaultInjector:
             return self._rng.choice(leaders)
         return self._rng.choice(up or self._nodes())
 
-    def _nodes(self) -> list[Node]:
+    def _nodes(self) -> list[SimulatedNode]:
         return [self._world.nodes[node] for node in self._world.ids]
 
     def _for_a_while(self, end: Callable[[], None]) -> None:
@@ -93,7 +93,7 @@ class FaultInjector:
         node.dies_by_kill = self._rng.random() < 0.3
         self._world.trace(node.id, f"will die in {node.disk.power} operations")
 
-    def tempt(self, node: Node) -> None:
+    def tempt(self, node: SimulatedNode) -> None:
         """Sometimes let a node crash soon.
 
         This is called when a node starts or replaces its state, because it must survive a crash at every step of these.

@@ -5,30 +5,30 @@ from __future__ import annotations
 from pathlib import Path
 
 from nodes.store.engine import Engine
-from nodes.store.store import Files
+from nodes.store.store import StoreFileSystem
 from quiesce.errors import DamagedStore
 from tests.simulation.disk import Directory, File, SimulatedDisk
-from tests.simulation.engine import Image, SimulatedEngine
+from tests.simulation.engine import SimulatedEngine, StoreImage
 
 
-class SimulatedFiles(Files):
-    """Implements `Files`. The directory of a store is one object: it is either complete or damaged."""
+class SimulatedFileSystem(StoreFileSystem):
+    """Implements `StoreFileSystem`. The directory of a store is one object: it is either complete or damaged."""
 
     def __init__(self, disk: SimulatedDisk) -> None:
         self._disk = disk
 
-    def open_engine(self, directory: Path, *, whole: bool = False) -> Engine:
+    def open_engine(self, directory: Path, *, strict_wal: bool = False) -> Engine:
         return SimulatedEngine(self._disk, directory)
 
     def make_directory(self, directory: Path) -> None:
         self._disk.make_directory(directory)
 
     def exists(self, path: Path) -> bool:
-        if path.name == "CURRENT" and isinstance(image := self._disk.names.get(path.parent), Image):
+        if path.name == "CURRENT" and isinstance(image := self._disk.names.get(path.parent), StoreImage):
             return not image.damaged
         return path in self._disk.names
 
-    def directories(self, directory: Path) -> list[Path]:
+    def list_directories(self, directory: Path) -> list[Path]:
         found = (path for path, thing in self._disk.names.items() if isinstance(thing, Directory))
         return sorted(path for path in found if path.parent == directory)
 
@@ -60,7 +60,7 @@ class SimulatedFiles(Files):
         disk.operation("fsync", directory)
         disk.sync_cost()
         image = disk.names[directory]
-        assert isinstance(image, Image)
+        assert isinstance(image, StoreImage)
         image.synced = True
         disk.version += 1
 

@@ -29,7 +29,7 @@ class _Versions:
     states: list[tuple[int, bytes] | None] = field(default_factory=list)
 
 
-class Truth:
+class RecordModel:
     """The true content of all records, according to the log."""
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class Truth:
 class History:
     """The history as described in the module."""
 
-    def __init__(self, truth: Truth) -> None:
+    def __init__(self, truth: RecordModel) -> None:
         self.truth = truth
         # The greatest index that was acknowledged to any client.
         self.acknowledged = 0

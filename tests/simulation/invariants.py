@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nodes.raft.log import INITIAL_INDEX, INITIAL_TERM
-from nodes.state.membership import voters
+from nodes.state.membership import list_voter_ids
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from tests.simulation import messages
 from tests.simulation.messages import RaftMessage
 from tests.simulation.violation import require
 
 if TYPE_CHECKING:
-    from quiesce._native import RaftCore, Status
-    from tests.simulation.applied import Applied
-    from tests.simulation.node import Node
+    from quiesce_core._native import RaftCore, Status
+    from tests.simulation.node import SimulatedNode
+    from tests.simulation.reference import ReferenceState
 
 _PROMISES = (messages.APPEND, messages.APPEND_RESPONSE, messages.VOTE, messages.VOTE_RESPONSE, messages.HEARTBEAT,
              messages.HEARTBEAT_RESPONSE)  # fmt: skip
@@ -27,8 +27,8 @@ _PROMISES = (messages.APPEND, messages.APPEND_RESPONSE, messages.VOTE, messages.
 class Invariants:
     """Checks the invariants, and remembers the promises that nodes have made."""
 
-    def __init__(self, initial_members: list[int], applied: Applied) -> None:
-        self.nodes: dict[int, Node] = {}
+    def __init__(self, initial_members: list[int], applied: ReferenceState) -> None:
+        self.nodes: dict[int, SimulatedNode] = {}
         self._founders = initial_members
         self._applied = applied
         self.leaders: dict[int, int] = {}
@@ -42,7 +42,7 @@ class Invariants:
 
     # --- after every step of a node
 
-    def check(self, node: Node, status: Status) -> None:
+    def check(self, node: SimulatedNode, status: Status) -> None:
         """Check everything that a step of a node can change."""
         self.check_disk(node)
         if status.role == NODE_ROLE_LEADER:
@@ -53,7 +53,7 @@ class Invariants:
             if term is not None:
                 self.claim(node, status.commit, term)
 
-    def _check_leader(self, node: Node, status: Status) -> None:
+    def _check_leader(self, node: SimulatedNode, status: Status) -> None:
         other = self.leaders.get(status.term)
         if other == node.id:
             return
@@ -64,7 +64,7 @@ class Invariants:
             has = node.replica.core.term_at(index) == term or status.first_index > index
             require(has, f"node {node.id} leads term {status.term} without the committed entry {index} of term {term}")
 
-    def claim(self, node: Node, index: int, term: int) -> None:
+    def claim(self, node: SimulatedNode, index: int, term: int) -> None:
         """Check and record that a node treats an entry as committed."""
         if index <= self.committed[0]:
             known = self._terms.get(index)
@@ -81,7 +81,7 @@ class Invariants:
         self.committed = (index, term)
         self._check_majority(f"node {node.id} holds it for committed")
 
-    def check_recovered(self, node: Node, core: RaftCore) -> None:
+    def check_recovered(self, node: SimulatedNode, core: RaftCore) -> None:
         """Check that a node starts with exactly the state on its disk."""
         durable, status = node.durable, core.status()
         durable.refresh()
@@ -96,14 +96,14 @@ class Invariants:
         there = (durable.base[0], durable.last, durable.term_at(durable.last), hard.term, hard.vote)
         require(found == there, f"node {node.id} goes on from (base, last, its term, term, vote) {found}, not {there}")
 
-    def crashed(self, node: Node) -> None:
+    def crashed(self, node: SimulatedNode) -> None:
         """Forget the commit index that a node had in memory. Its promises remain valid."""
         self._reported.pop(node.id, None)
         self.check_disk(node)
 
     # --- disks
 
-    def check_disk(self, node: Node) -> None:
+    def check_disk(self, node: SimulatedNode) -> None:
         """Check the state that a node would have after a power loss."""
         durable = node.durable
         if not durable.refresh():
@@ -133,7 +133,7 @@ class Invariants:
         )
         self._check_majority(f"after the disk of node {node.id} changed")
 
-    def _check_entry(self, node: Node, index: int, term: int, digest: int, before: int) -> None:
+    def _check_entry(self, node: SimulatedNode, index: int, term: int, digest: int, before: int) -> None:
         known = self._entries.get((index, term))
         if known is None:
             self._entries[index, term] = (digest, before)
@@ -152,7 +152,7 @@ class Invariants:
             if node.durable.holds(index, term):
                 holders.add(node.id)
         membership = self._applied.membership
-        now = self._founders if membership is None else voters(membership)
+        now = self._founders if membership is None else list_voter_ids(membership)
         before = self._applied.voters_before
         if index <= self._applied.changed_at:
             # The voters before the change committed this entry. Half of the present voters is enough to prevent an
@@ -167,7 +167,7 @@ class Invariants:
 
     # --- messages
 
-    def check_sent(self, node: Node, message: RaftMessage) -> None:
+    def check_sent(self, node: SimulatedNode, message: RaftMessage) -> None:
         """Check that the disk of the sender already contains what a message promises."""
         if message.type not in _PROMISES:
             return

@@ -11,35 +11,35 @@ from typing import TYPE_CHECKING
 
 from nodes.raft.applier import Applier
 from nodes.raft.log import initialise_log
-from nodes.raft.node import Effects, Event, RaftNode
+from nodes.raft.node import RaftEffects, RaftEvent, RaftNode
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import recover
+from nodes.raft.recovery import recover_raft_state
 from nodes.service.requests import LogClock
 from nodes.state import ReplicatedState
 from quiesce.errors import DiskFailed
-from tests.simulation.checkpoints import Checkpoints
+from tests.simulation.checkpoints import SimulatedStateTransfer
 from tests.simulation.clock import NodeClock
 from tests.simulation.disk import PowerLoss, SimulatedDisk
 from tests.simulation.durable import DurableState
 from tests.simulation.effects import NodeEffects
-from tests.simulation.engine import Image, Tables
-from tests.simulation.files import SimulatedFiles
+from tests.simulation.engine import StoreImage, Tables
+from tests.simulation.files import SimulatedFileSystem
 from tests.simulation.observed import ObservedState
-from tests.simulation.peers import Peers
+from tests.simulation.peers import SimulatedPeers
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.simulator import Simulator
 
 _MAX_EVENTS = 4096
 
 
-class Node:
+class SimulatedNode:
     """A node as described in the module. Events for a node that is down are lost.
 
     `members` are the members that it knows at first. If `is_initial` is False, the node starts with an empty log.
     """
 
-    def __init__(self, node_id: int, world: World, members: list[int], *, is_initial: bool) -> None:
+    def __init__(self, node_id: int, world: Simulator, members: list[int], *, is_initial: bool) -> None:
         self.id = node_id
         self.world = world
         plan = world.plan
@@ -65,7 +65,7 @@ class Node:
             hold_bytes=plan.hold_bytes,
             orphan_grace_s=10 * plan.tick_us / 1e6,
             disk=self.disk,
-            takes_append=lambda _: not self.low,
+            accepts_append=lambda _: not self.low,
             new_salt=lambda: self.rng.getrandbits(32),
         )
         self.known_members = members
@@ -91,7 +91,7 @@ class Node:
         """Start the node. If its disk or the power fails during the start, the node goes down again."""
         self.life += 1
         self.up = True
-        self._inbox: list[Event] = []
+        self._inbox: list[RaftEvent] = []
         self._driver_planned = self._applier_planned = False
         self._driver_busy = self._applier_busy = self.world.scheduler.now
         self.effects = NodeEffects(self)
@@ -102,21 +102,21 @@ class Node:
             self._plan_tick(self.clock.tick_us(self.world.plan.tick_us))
 
     def _recover(self) -> None:
-        files, rng = SimulatedFiles(self.disk), self.rng
+        files, rng = SimulatedFileSystem(self.disk), self.rng
         self.state = ReplicatedState(self.root, self.id, files)
         observed = ObservedState(self, self.state, self.world.applied)
-        self.peers = Peers(self, self.known_members)
+        self.peers = SimulatedPeers(self, self.known_members)
         if (membership := self.state.membership) is not None:
             # If this node was removed, it waits again until the others know about the removal.
-            self.peers.follow(membership)
-        core, log, applied = recover(self.id, self.root / "raft", observed, self.options, priority=0)
+            self.peers.update_membership(membership)
+        core, log, applied = recover_raft_state(self.id, self.root / "raft", observed, self.options, priority=0)
         self.world.invariants.check_recovered(self, core)
         self.applier = Applier(
             observed,
             applied,
             max_bytes=self.options.apply_bytes,
             on_outcomes=self.effects.resolve,
-            on_membership=self.effects.membership_applied,
+            on_membership=self.effects.on_membership_applied,
             wake=self._plan_driver,
             on_fatal=_fatal,
         )
@@ -126,13 +126,13 @@ class Node:
             core=core,
             log=log,
             applier=self.applier,
-            effects=Effects(**{field.name: getattr(self.effects, field.name) for field in fields(Effects)}),
+            effects=RaftEffects(**{field.name: getattr(self.effects, field.name) for field in fields(RaftEffects)}),
             post=self.post,
             options=self.options,
-            context=lambda: f"{self.id}.{life}.{next(counter)}".encode(),
+            new_read_context=lambda: f"{self.id}.{life}.{next(counter)}".encode(),
         )
-        self.checkpoints = Checkpoints(self, observed, files)
-        self.log_clock = LogClock(self.peers.agreed_ms, self.clock.monotonic)
+        self.checkpoints = SimulatedStateTransfer(self, observed, files)
+        self.log_clock = LogClock(self.peers.get_quorum_time_ms, self.clock.monotonic)
 
     def attempt(self, work: Callable[[], None]) -> int:
         """Execute some work of this node, which can crash it.
@@ -192,7 +192,7 @@ class Node:
     def tables(self) -> Tables:
         """Return the current content of the store."""
         image = self.disk.names[self.state.store.engine.directory]
-        assert isinstance(image, Image)
+        assert isinstance(image, StoreImage)
         return image.newest
 
     def later(self, delay: int, event: Callable[[], None]) -> None:
@@ -202,7 +202,7 @@ class Node:
 
     # --- the Raft thread
 
-    def post(self, event: Event) -> None:
+    def post(self, event: RaftEvent) -> None:
         """Add an event to the inbox of the Raft thread."""
         self._inbox.append(event)
         self._plan_driver()
@@ -221,7 +221,7 @@ class Node:
             return
         self._driver_planned = False
         events, self._inbox = self._inbox[:_MAX_EVENTS], self._inbox[_MAX_EVENTS:]
-        self._work(lambda: self.replica.take(events))
+        self._work(lambda: self.replica.process_events(events))
 
     def _work(self, work: Callable[[], None]) -> None:
         self._driver_busy = self.world.scheduler.now + self.attempt(work)
@@ -259,7 +259,7 @@ class Node:
             self._plan_applier()
 
     def _step_applier(self) -> None:
-        self.applier.step()
+        self.applier.process_next_item()
 
 
 def _fatal(error: BaseException) -> None:

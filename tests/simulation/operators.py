@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nodes.service.serving import Voter, check_caught_up, check_majority
+from nodes.service.serving import MemberProgress, check_learner_caught_up, check_majority_reachable
 from nodes.state import membership
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
@@ -14,8 +14,8 @@ from tests.simulation.violation import require
 
 if TYPE_CHECKING:
     from tests.simulation.effects import Answer
-    from tests.simulation.node import Node
-    from tests.simulation.world import World
+    from tests.simulation.node import SimulatedNode
+    from tests.simulation.simulator import Simulator
 
 # Maximum number of node ids in a run, including removed nodes.
 _MAX_IDS = 9
@@ -35,7 +35,7 @@ def initial_members(ids: list[int]) -> Membership:
 class Operators:
     """Requests membership changes from a leader, after the same checks as in the daemon."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Simulator) -> None:
         self._world = world
         self._rng = random.Random(f"{world.plan.seed} operators")
         self._next_id = world.plan.nodes + 1
@@ -64,7 +64,7 @@ class Operators:
             self._world.trace(leader.id, f"refuses {str(change).split()}: {error}")
             return
         self._world.trace(leader.id, f"is asked for {str(change).split()}")
-        expected = membership.changed(leader.state.membership, change)
+        expected = membership.apply_change(leader.state.membership, change)
         leader.effects.change_membership(change, lambda answer: self._answered(answer, expected))
 
     def _answered(self, answer: Answer, expected: Membership) -> None:
@@ -75,7 +75,7 @@ class Operators:
 
     def _choose(self, held: Membership) -> MembershipChange | None:
         members = [node.node_id for node in held.nodes]
-        learners = membership.learners(held)
+        learners = membership.list_learner_ids(held)
         kind = self._rng.choice(("add", "promote", "promote", "remove"))
         if kind == "promote" and learners:
             return MembershipChange(promote=self._rng.choice(learners))
@@ -87,24 +87,24 @@ class Operators:
             return MembershipChange(add=Membership.Node(node_id=self._next_id, address=address(self._next_id)))
         return None
 
-    def _check(self, leader: Node, change: MembershipChange) -> None:
+    def _check(self, leader: SimulatedNode, change: MembershipChange) -> None:
         """Make the checks of the daemon's leader before a proposal.
 
         Raises:
             QuiesceError: the leader refuses the change.
         """
         held = leader.state.membership
-        after = membership.voters(membership.changed(held, change))
-        status = leader.replica.describe(removed=leader.peers.removed)
-        seen = {node: Voter(peer.match, peer.active) for node, peer in status.peers.items()}
-        seen[leader.id] = Voter(status.last_index, active=status.role == NODE_ROLE_LEADER)
+        after = membership.list_voter_ids(membership.apply_change(held, change))
+        status = leader.replica.build_status(removed=leader.peers.removed)
+        seen = {node: MemberProgress(peer.match, peer.active) for node, peer in status.peers.items()}
+        seen[leader.id] = MemberProgress(status.last_index, active=status.role == NODE_ROLE_LEADER)
         kind = change.WhichOneof("change")
         if kind == "promote":
-            check_caught_up(change.promote, seen.get(change.promote), status.last_index)
-            check_majority(after, seen)
+            check_learner_caught_up(change.promote, seen.get(change.promote), status.last_index)
+            check_majority_reachable(after, seen)
         elif kind == "remove":
-            if change.remove in membership.voters(held or Membership()):
-                check_majority(after, seen)
+            if change.remove in membership.list_voter_ids(held or Membership()):
+                check_majority_reachable(after, seen)
             if change.remove == leader.id:
                 others = [node for node in after if node in seen and seen[node].active]
                 if others:

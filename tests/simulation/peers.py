@@ -9,7 +9,7 @@ from nodes.raft.peers import PeerClocks
 from quiesce.v1.peer_pb2 import Membership
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.node import SimulatedNode
 
 # Times in ticks: how long messages to a removed node are still sent, how long that node waits for the refusals of the
 # others, and how often it asks for them.
@@ -18,10 +18,10 @@ _PATIENCE = 1000
 _PROBE = 10
 
 
-class Peers:
-    """Does the work of the daemon's `Peers` and `Departure`, without streams."""
+class SimulatedPeers:
+    """Does the work of the daemon's `SimulatedPeers` and `RemovalWatcher`, without streams."""
 
-    def __init__(self, node: Node, members: Sequence[int]) -> None:
+    def __init__(self, node: SimulatedNode, members: Sequence[int]) -> None:
         self._node = node
         self._members = set(members)
         self.voters = set(members)
@@ -32,7 +32,7 @@ class Peers:
         self._departing_for = -1
         self._refused_by: set[int] = set()
 
-    def follow(self, membership: Membership) -> None:
+    def update_membership(self, membership: Membership) -> None:
         """Adopt a membership that has been applied."""
         now = self._node.world.scheduler.now
         for node in membership.removed:
@@ -55,17 +55,17 @@ class Peers:
         if sender in self.removed:
             return False
         if sender in self.voters:
-            self._clocks.heard(sender, clock_ms)
+            self._clocks.record_peer_time(sender, clock_ms)
         self._strangers.add(sender)
         return True
 
-    def agreed_ms(self) -> int:
+    def get_quorum_time_ms(self) -> int:
         """Return the latest time that the clocks of a majority of voters have reached."""
-        return self._clocks.agreed_ms(self.voters, self._node.id, self._node.clock.wall_ms())
+        return self._clocks.get_quorum_time_ms(self.voters, self._node.id, self._node.clock.wall_ms())
 
     # --- departure
 
-    def refused_by(self, node: int) -> None:
+    def record_refusal(self, node: int) -> None:
         """Record that a node refuses messages because this node was removed."""
         if self._node.up:
             self._refused_by.add(node)
@@ -93,8 +93,8 @@ class Peers:
                 continue
             peer = world.nodes[other]
 
-            def arrive(peer: Node = peer) -> None:
+            def arrive(peer: SimulatedNode = peer) -> None:
                 if peer.up:
-                    peer.effects.hear(node.id, [], 0)
+                    peer.effects.receive_messages(node.id, [], 0)
 
             world.network.send(node.id, other, world.scheduler.now, arrive, lambda: None)

@@ -12,7 +12,7 @@ MS = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Faults:
+class FaultRates:
     """The faults of a run. 0 disables a fault. Rates are per message; times are mean intervals in microseconds."""
 
     drop: float = 0.0
@@ -76,10 +76,10 @@ class Plan:
     accounts: int
     names: int
     weights: dict[str, int] = field(default_factory=dict)
-    faults: Faults = Faults()
+    faults: FaultRates = FaultRates()
 
 
-def plan(seed: int) -> Plan:
+def generate_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = random.Random(seed)
     tick = rng.choice((5, 10, 20)) * MS
@@ -133,7 +133,7 @@ def _weights(rng: random.Random) -> dict[str, int]:
     return weights
 
 
-def _faults(rng: random.Random, tick: int) -> Faults:
+def _faults(rng: random.Random, tick: int) -> FaultRates:
     def rate(maximum: float) -> float:
         return rng.choice((maximum / 10, maximum / 3, maximum)) if rng.random() < 0.5 else 0.0
 
@@ -144,8 +144,8 @@ def _faults(rng: random.Random, tick: int) -> Faults:
         return int(tick * ticks * calm * rng.choice((0.3, 1, 3))) if rng.random() < 0.4 else 0
 
     if rng.random() < 0.03:
-        return Faults()
-    return Faults(
+        return FaultRates()
+    return FaultRates(
         drop=rate(0.2),
         duplicate=rate(0.2),
         reorder=rate(0.3),

@@ -14,14 +14,14 @@ from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import BuildIndex, Command, ComputeChecksums, Outcome
 from quiesce.v1.record_pb2 import Operation, RecordId, WriteRequest
 from tests.simulation import schema
-from tests.simulation.clients import Client
+from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Rid
 from tests.simulation.operators import initial_members
 from tests.simulation.schema import BALANCE, DATABASE
 from tests.simulation.violation import require
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.simulator import Simulator
 
 _EVER = 1 << 62
 _COLOURS = ("red", "blue")
@@ -30,7 +30,7 @@ _COLOURS = ("red", "blue")
 class Workload:
     """Creates the database, and then starts the clients."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Simulator) -> None:
         self._world = world
         self._plan = world.plan
         self._rng = random.Random(f"{world.plan.seed} workload")
@@ -44,7 +44,7 @@ class Workload:
         self._epoch = 0
         self._kinds = [kind for kind, weight in world.plan.weights.items() for _ in range(weight)]
         self.clients = [
-            Client(
+            SimulatedClient(
                 f"client {number}", world, random.Random(f"{world.plan.seed} client {number}"), self._plan.patience_us
             )
             for number in range(world.plan.clients)
@@ -90,7 +90,7 @@ class Workload:
         self._have(list(_rids(outcome)))
 
     def _look_for_records(self, view: StoreView) -> None:
-        clusters = schema.Clusters.of(view.database(DATABASE))
+        clusters = schema.Clusters.of(view.get_database(DATABASE))
         # An earlier attempt that timed out may have been applied, too. Ignore its additional records.
         found = [
             (record.cluster, record.position)
@@ -114,16 +114,16 @@ class Workload:
 
     # --- the loop of each client
 
-    def _next(self, client: Client) -> None:
+    def _next(self, client: SimulatedClient) -> None:
         if not self.over:
             think = self._rng.randint(0, 2 * self._plan.think_us)
             self._world.scheduler.after(think, lambda: self._one(client))
 
-    def _one(self, client: Client) -> None:
+    def _one(self, client: SimulatedClient) -> None:
         if self.over:
             return
         kind = self._rng.choice(self._kinds)
-        does: dict[str, Callable[[Client], None]] = {
+        does: dict[str, Callable[[SimulatedClient], None]] = {
             "update": lambda one: self._update(one, expects=False),
             "compare": lambda one: self._update(one, expects=True),
             "transfer": self._transfer,
@@ -139,7 +139,7 @@ class Workload:
         }
         does[kind](client)
 
-    def _write(self, client: Client, operations: list[Operation], *, session: bool = True) -> None:
+    def _write(self, client: SimulatedClient, operations: list[Operation], *, session: bool = True) -> None:
         command, began = _write(operations), self._world.history.begin()
         judged = self._world.judge.wrote(client.name, operations[0])
 
@@ -191,16 +191,16 @@ class Workload:
     def _pad(self) -> str:
         return "x" * self._rng.randint(0, self._plan.padding)
 
-    def _update(self, client: Client, *, expects: bool) -> None:
+    def _update(self, client: SimulatedClient, *, expects: bool) -> None:
         rid = self._rng.choice(self.registers)
         version = self._known[rid][0] if expects and rid in self._known else None
         self._write(client, [schema.update(rid, version, "Register", value=self._fresh(), pad=self._pad())])
 
-    def _bare(self, client: Client) -> None:
+    def _bare(self, client: SimulatedClient) -> None:
         rid = self._rng.choice(self.registers)
         self._write(client, [schema.update(rid, None, "Register", value=self._fresh(), pad=self._pad())], session=False)
 
-    def _transfer(self, client: Client) -> None:
+    def _transfer(self, client: SimulatedClient) -> None:
         source, target = self._rng.sample(self.accounts, 2)
         if source not in self._known or target not in self._known:
             self._read(client, stale=False)
@@ -213,14 +213,14 @@ class Workload:
         ]
         self._write(client, operations)
 
-    def _create(self, client: Client) -> None:
+    def _create(self, client: SimulatedClient) -> None:
         name = f"n{self._rng.randrange(self._plan.names)}"
         self._write(client, [schema.create("Named", name=name, colour=self._rng.choice(_COLOURS), note=self._fresh())])
 
     def _named(self) -> list[Rid]:
         return [rid for rid, (_, fields) in self._known.items() if fields["@class"] == "Named"]
 
-    def _delete(self, client: Client) -> None:
+    def _delete(self, client: SimulatedClient) -> None:
         named = self._named()
         if not named:
             self._create(client)
@@ -229,7 +229,7 @@ class Workload:
         version = self._known[rid][0] if self._rng.random() < 0.5 else None
         self._write(client, [schema.delete(rid, version)])
 
-    def _swap(self, client: Client) -> None:
+    def _swap(self, client: SimulatedClient) -> None:
         """Exchange the unique names of two records."""
         named = self._named()
         if len(named) < 2:
@@ -244,13 +244,13 @@ class Workload:
         ]
         self._write(client, operations)
 
-    def _read(self, client: Client, *, stale: bool) -> None:
+    def _read(self, client: SimulatedClient, *, stale: bool) -> None:
         began = None if stale else self._world.history.begin()
         judged = self._world.judge.reads(client.name)
         rids = [*self.registers, *self.accounts]
 
         def look(view: StoreView) -> None:
-            if stale and DATABASE not in {database.name for database in view.databases()}:
+            if stale and DATABASE not in {database.name for database in view.list_databases()}:
                 # This replica does not have the database yet.
                 self._next(client)
                 return
@@ -269,7 +269,7 @@ class Workload:
         client.read(look, lambda: self._next(client), stale=stale)
 
     def _there(self, view: StoreView) -> bool:
-        return schema.Clusters.of(view.database(DATABASE)).account >= 0
+        return schema.Clusters.of(view.get_database(DATABASE)).account >= 0
 
     def _balance(self, accounts: dict[Rid, tuple[int, bytes] | None]) -> None:
         there = [json.loads(state[1])["balance"] for state in accounts.values() if state is not None]
@@ -281,7 +281,7 @@ class Workload:
             if state is not None and (rid not in self._known or self._known[rid][0] < state[0]):
                 self._known[rid] = state[0], json.loads(state[1])
 
-    def _lookup(self, client: Client) -> None:
+    def _lookup(self, client: SimulatedClient) -> None:
         began = self._world.history.begin()
         name = f"n{self._rng.randrange(self._plan.names)}"
 
@@ -301,7 +301,7 @@ class Workload:
 
         client.read(look, lambda: self._next(client), stale=False)
 
-    def _lease(self, client: Client) -> None:
+    def _lease(self, client: SimulatedClient) -> None:
         rng, ttl = self._rng, self._rng.choice((50, 1_000, 60_000))
         kind = rng.choice(("drain", "renew", "checkpoint", "checkpoint", "undrain")) if self._epoch else "drain"
         command = Command()
@@ -323,7 +323,7 @@ class Workload:
 
         client.request(command, ended, again=True)
 
-    def _index(self, client: Client) -> None:
+    def _index(self, client: SimulatedClient) -> None:
         """Create an index over existing records, continue its build, or drop it. Or continue the checksums."""
         if self._rng.random() < 0.3:
             checksum_step = ComputeChecksums(records=self._rng.choice((1, 3, 100)), bytes=1 << 20)
@@ -331,7 +331,7 @@ class Workload:
             return
 
         def look(view: StoreView) -> None:
-            database = view.database(DATABASE)
+            database = view.get_database(DATABASE)
             found = next((index for index in database.indexes if index.name == schema.LATE), None)
             if found is None:
                 field, kind = self._rng.choice((("note", "UNIQUE"), ("colour", "UNIQUE"), ("colour", "NOTUNIQUE")))

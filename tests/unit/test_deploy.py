@@ -18,29 +18,31 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from ruamel.yaml import YAML
 
-from coordinator.command import coordinator
 from coordinator.config import KEYS as COORDINATOR_KEYS
-from coordinator.config import CoordinatorConfig, coordinator_config
-from nodes.command import node
+from coordinator.config import CoordinatorConfig, parse_coordinator_config
 from nodes.config import KEYS as NODE_KEYS
-from nodes.config import NodeConfig, node_config
-from quiesce.cli.main import cli
-from quiesce.cli.options import TIMEOUT_S
+from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
-from quiesce.daemon.configuration import read_toml
-from quiesce.errors import ExitCode, Scope, all_errors
+from quiesce.errors import ExitCode, Scope, list_error_classes
+from quiesce_core.daemon.configuration import read_toml
+from quiesce_tools.cli.commands.coordinator import coordinator
+from quiesce_tools.cli.commands.node import node
+from quiesce_tools.cli.main import cli
+from quiesce_tools.cli.options import TIMEOUT_S
 from tests.paths import program
 from tests.scenarios.metrics import dashboard_queries
 
 
 def test_the_node_example_is_valid(project_root: Path) -> None:
-    config = node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
+    config = parse_node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
     assert set(config.members) == {1, 2, 3}
     assert config.members[config.node_id] == config.advertise
 
 
 def test_the_coordinator_example_is_valid(project_root: Path) -> None:
-    config = coordinator_config(read_toml(project_root / "deploy" / "config" / "coordinator.toml", COORDINATOR_KEYS))
+    config = parse_coordinator_config(
+        read_toml(project_root / "deploy" / "config" / "coordinator.toml", COORDINATOR_KEYS)
+    )
     assert len(config.cluster) == 3
     assert config.timeouts.lease_ms == 30_000
 
@@ -55,7 +57,9 @@ def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str)
 
 
 def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
-    final = {error.__name__ for error in all_errors() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE}
+    final = {
+        error.__name__ for error in list_error_classes() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE
+    }
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
     of_data.add("DatabaseNotRestored")
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
@@ -63,7 +67,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 @pytest.mark.parametrize("daemon", ["node", "coordinator"])
-def test_systemd_takes_the_unit_as_it_is(project_root: Path, tmp_path: Path, daemon: str) -> None:
+def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -> None:
     unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
     # It checks that the program exists, so the unit gets the path of this environment.
     there = tmp_path / f"quiesce-{daemon}.service"
@@ -86,10 +90,10 @@ def sections(unit: str) -> list[tuple[str, str, str]]:
     return found
 
 
-def test_the_units_write_where_the_configurations_say(project_root: Path) -> None:
-    config = node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
+def test_units_may_write_to_configured_directories(project_root: Path) -> None:
+    config = parse_node_config(read_toml(project_root / "deploy" / "config" / "node.toml", NODE_KEYS))
     read = read_toml(project_root / "deploy" / "config" / "coordinator.toml", COORDINATOR_KEYS)
-    repository = coordinator_config(read).repositories["default"]
+    repository = parse_coordinator_config(read).repositories["default"]
     for daemon in ("node", "coordinator"):
         lines = sections((project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text())
         assert len(lines) == len(set(lines))
@@ -136,13 +140,13 @@ def known_variables(command: click.Command) -> set[str]:
 def node_of(compose: dict[str, Any], name: str) -> NodeConfig:
     service = compose["services"][name]
     assert service["command"][0] == "node"
-    return node_config(parsed(node, service["command"][1:], environment(service)))
+    return parse_node_config(parsed(node, service["command"][1:], environment(service)))
 
 
 def coordinator_of(compose: dict[str, Any], name: str) -> CoordinatorConfig:
     service = compose["services"][name]
     assert service["command"][0] == "coordinator"
-    return coordinator_config(parsed(coordinator, service["command"][1:], environment(service)))
+    return parse_coordinator_config(parsed(coordinator, service["command"][1:], environment(service)))
 
 
 def volumes(service: dict[str, Any]) -> dict[str, str]:
@@ -150,7 +154,7 @@ def volumes(service: dict[str, Any]) -> dict[str, str]:
     return {place: name for name, place in (text.split(":")[:2] for text in service["volumes"])}
 
 
-def test_it_follows_the_schema_of_the_compose_specification(project_root: Path) -> None:
+def test_compose_file_follows_schema(project_root: Path) -> None:
     command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
     done = subprocess.run(
         [*command, project_root / "deploy" / "compose.yaml"], capture_output=True, text=True, check=False, timeout=60
@@ -158,7 +162,7 @@ def test_it_follows_the_schema_of_the_compose_specification(project_root: Path) 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_there_are_three_nodes_of_one_cluster_and_two_coordinators(compose: dict[str, Any]) -> None:
+def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -> None:
     configs = [node_of(compose, name) for name in NODES]
     assert [config.node_id for config in configs] == [1, 2, 3]
     assert len({(config.cluster_name, tuple(config.members.items())) for config in configs}) == 1
@@ -172,7 +176,7 @@ def test_there_are_three_nodes_of_one_cluster_and_two_coordinators(compose: dict
     assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
 
 
-def test_every_variable_is_one_that_somebody_reads(compose: dict[str, Any]) -> None:
+def test_every_compose_variable_is_used(compose: dict[str, Any]) -> None:
     everybody = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES"}
     for name, service in compose["services"].items():
         if name == "certificates":
@@ -196,7 +200,7 @@ def test_each_node_has_its_own_volume_and_all_have_the_repository(compose: dict[
     assert set(compose["volumes"]) == {*NODES, "repository", "certificates"}
 
 
-def test_health_is_asked_for_where_the_daemon_listens(compose: dict[str, Any]) -> None:
+def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
     health = cli.get_command(click.Context(cli), "health")
     assert health is not None
     for name in (*NODES, *COORDINATORS):
@@ -210,9 +214,7 @@ def test_health_is_asked_for_where_the_daemon_listens(compose: dict[str, Any]) -
         assert values["timeout"] < TIMEOUT_S * 1000
 
 
-def test_the_policy_is_made_once_and_its_being_there_is_no_failure(
-    compose: dict[str, Any], tmp_path: Path, project_root: Path
-) -> None:
+def test_policy_creation_is_idempotent(compose: dict[str, Any], tmp_path: Path, project_root: Path) -> None:
     service = compose["services"]["nightly-policy"]
     group = cli.get_command(click.Context(cli), "policies")
     assert isinstance(group, click.Group)
@@ -240,9 +242,7 @@ def test_the_policy_is_made_once_and_its_being_there_is_no_failure(
         )
 
 
-def test_nothing_is_published_and_nothing_runs_with_more_rights_than_it_needs(
-    compose: dict[str, Any], project_root: Path
-) -> None:
+def test_compose_publishes_no_ports_and_uses_least_privilege(compose: dict[str, Any], project_root: Path) -> None:
     for service in compose["services"].values():
         assert "ports" not in service
         assert service["cap_drop"] == ["ALL"]
@@ -254,7 +254,7 @@ def test_nothing_is_published_and_nothing_runs_with_more_rights_than_it_needs(
     assert text.rindex("USER ") > text.rindex("FROM ")
 
 
-def test_what_the_image_is_built_from_is_there_and_not_ignored(compose: dict[str, Any], project_root: Path) -> None:
+def test_image_sources_exist_and_are_not_ignored(compose: dict[str, Any], project_root: Path) -> None:
     for service in compose["services"].values():
         assert service["build"] == {"context": "..", "dockerfile": "deploy/Containerfile"}
     lines = (project_root / "deploy" / "Containerfile").read_text().splitlines()
@@ -275,7 +275,7 @@ def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_each_alert_leads_to_a_paragraph_that_says_what_to_do(project_root: Path) -> None:
+def test_each_alert_links_to_runbook(project_root: Path) -> None:
     page = "docs/guide/production.md"
     paragraphs = re.findall(r"^### (Quiesce\w+)\n\n\w", (project_root / page).read_text(), re.MULTILINE)
     (group,) = YAML(typ="safe").load(project_root / "deploy/prometheus/rules.yml")["groups"]
@@ -283,7 +283,7 @@ def test_each_alert_leads_to_a_paragraph_that_says_what_to_do(project_root: Path
     assert links == {alert: f"{page}#{alert.lower()}" for alert in paragraphs}
 
 
-def test_prometheus_takes_the_queries_of_the_dashboard(project_root: Path, tmp_path: Path) -> None:
+def test_prometheus_accepts_dashboard_queries(project_root: Path, tmp_path: Path) -> None:
     promtool = program("promtool", "Debian's package prometheus")
     queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
     rules = [{"record": f"query:{number}", "expr": query} for number, (query, _) in enumerate(queries)]

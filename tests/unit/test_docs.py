@@ -20,7 +20,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     wrong = []
     for link in _LINK.findall(page.read_text()):
         path, _, anchor = link.partition("#")
@@ -60,7 +60,7 @@ print(1)
 """
 
 
-def test_takes_commands_and_programs_in_order() -> None:
+def test_commands_and_programs_are_extracted_in_order() -> None:
     assert list(steps(GUIDE)) == [
         Step("console", "quiesce up", ("It … serves",)),
         Step("console", "quiesce nodes"),
@@ -68,7 +68,7 @@ def test_takes_commands_and_programs_in_order() -> None:
     ]
 
 
-def test_expected_lines_are_looked_for_whatever_the_spacing() -> None:
+def test_expected_output_matching_ignores_spacing() -> None:
     step = Step("console", "x", ("ID  ADDRESS … ROLE", "exit code 20"))
     assert step.missing("ID   ADDRESS          ROLE  LAG\nexit code 20\n") == []
     assert step.missing("ID   ADDRESS\nexit code 2\n") == ["ID  ADDRESS … ROLE", "exit code 20"]

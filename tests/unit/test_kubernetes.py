@@ -15,14 +15,14 @@ import pytest
 from ruamel.yaml import YAML
 
 import quiesce
-from coordinator.command import coordinator
-from coordinator.config import coordinator_config
-from nodes.command import node
-from nodes.config import node_config
+from coordinator.config import parse_coordinator_config
+from nodes.config import parse_node_config
 from nodes.data_directory import IDENTITY_FILE
-from quiesce.cli.main import cli
 from quiesce.errors import NoAnswer
 from quiesce.v1.node_pb2 import Member, MemberList
+from quiesce_tools.cli.commands.coordinator import coordinator
+from quiesce_tools.cli.commands.node import node
+from quiesce_tools.cli.main import cli
 from tests.kubernetes import FOLDER, NODES, container, process, settings
 from tests.paths import program
 from tests.unit.test_deploy import known_variables, parsed
@@ -32,7 +32,7 @@ FACTS = {"metadata.name": "quiesce-2", "status.podIP": "10.0.0.9"}
 OF_COMMANDS = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES"}
 
 
-def made_by(*command: str | Path) -> dict[tuple[str, str], Any]:
+def render_manifests(*command: str | Path) -> dict[tuple[str, str], Any]:
     """Return the objects that a command prints, by kind and name."""
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -43,16 +43,16 @@ def made_by(*command: str | Path) -> dict[tuple[str, str], Any]:
 
 def kustomized() -> dict[tuple[str, str], Any]:
     """Return the objects that `kubectl apply -k` creates."""
-    return made_by(program("kubectl", "conda-forge's package kubernetes-client"), "kustomize", FOLDER)
+    return render_manifests(program("kubectl", "conda-forge's package kubernetes-client"), "kustomize", FOLDER)
 
 
 def chart(*options: str) -> dict[tuple[str, str], Any]:
     """Return the objects of the Helm chart."""
     helm = program("helm", "conda-forge's package kubernetes-helm")
-    return made_by(helm, "template", "quiesce", FOLDER.parent / "helm" / "quiesce", *options)
+    return render_manifests(helm, "template", "quiesce", FOLDER.parent / "helm" / "quiesce", *options)
 
 
-def test_kustomize_makes_all_that_the_pods_refer_to() -> None:
+def test_kustomize_creates_all_objects_that_pods_reference() -> None:
     made = kustomized()
     specs = [one["spec"]["template"]["spec"] for one in made.values() if "template" in one.get("spec", {})]
     referred = [
@@ -135,13 +135,13 @@ def cluster(*, leader: int) -> MemberList:
 
 
 @pytest.mark.parametrize("members", [None, cluster(leader=0)])
-def test_the_first_pods_make_a_cluster(
+def test_initial_pods_bootstrap_cluster(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, members: MemberList | None
 ) -> None:
     words = started(monkeypatch, tmp_path, members, "quiesce-2")
     assert words[:2] == ["quiesce", "node"]
     _, variables = process("StatefulSet", FACTS)
-    config = node_config(parsed(node, words[2:], variables))
+    config = parse_node_config(parsed(node, words[2:], variables))
     assert (config.node_id, config.members, config.cluster_name) == (3, NODES, "shop")
     assert config.data == tmp_path / "node-3"
 
@@ -161,16 +161,16 @@ def test_an_empty_volume_gets_a_new_id_from_the_cluster(
     assert words[2:6] == ["--node-id", "9", "--join", ",".join(NODES.values())]
 
 
-def test_a_pod_waits_for_a_cluster_that_it_cannot_make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_pod_waits_for_cluster_that_it_cannot_bootstrap(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match="no cluster"):
         started(monkeypatch, tmp_path, None, "quiesce-3")
 
 
-def test_the_coordinators_understand_their_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     command, variables = process("Deployment", FACTS)
     monkeypatch.setenv("QUIESCE_CERTIFICATES", variables["QUIESCE_CERTIFICATES"])
     assert command[:2] == ["quiesce", "coordinator"]
-    config = coordinator_config(parsed(coordinator, command[2:], variables))
+    config = parse_coordinator_config(parsed(coordinator, command[2:], variables))
     assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
     assert config.repositories == {"default": "s3://backups/shop"}
 

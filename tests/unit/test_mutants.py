@@ -49,6 +49,6 @@ def test_expressions_and_statements_are_replaced_at_once_whatever_their_formatti
         ({"self.size": "0"}, "Log.truncate", "Log.truncate does not exist"),
     ],
 )
-def test_a_mutant_that_does_not_apply_says_why(changes, function, message):
+def test_inapplicable_mutant_reports_reason(changes, function, message):
     with pytest.raises(DoesNotApply, match=message):
         mutant(changes, function).plant(SOURCE)

@@ -6,9 +6,9 @@ import re
 
 from nodes.store import engine, keys
 from nodes.store.metadata import StoreState
-from quiesce.snapshot.omissions import NEVER_INCLUDED
-from quiesce.system import POLICY, PROTECTION
 from quiesce.v1.database_pb2 import Database
+from quiesce_core.schema.system import POLICY, PROTECTION
+from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from tests.paths import ROOT
 
 

@@ -11,8 +11,8 @@ from nodes.store.engine import META, RECORDS
 from tests.sampling import EXHAUSTIVE
 from tests.simulation.disk import PowerLoss, SimulatedDisk
 from tests.simulation.engine import SimulatedEngine
-from tests.simulation.files import SimulatedFiles
-from tests.simulation.world import simulate
+from tests.simulation.files import SimulatedFileSystem
+from tests.simulation.simulator import simulate
 
 ROOT = Path("/disk")
 SEEDS = range(1, 201 if EXHAUSTIVE else 26)
@@ -28,7 +28,7 @@ def counts() -> Counter[str]:
     return total
 
 
-def test_the_runs_reach_what_they_are_there_to_test(counts):
+def test_runs_reach_every_coverage_target(counts):
     assert counts["crashes"] > len(SEEDS)
     assert counts["terms"] > len(SEEDS)
     assert counts["writes"] > 10 * len(SEEDS)
@@ -65,7 +65,7 @@ def trace(seed: int, hash_seed: int, project_root: Path) -> str:
     return done.stdout.rpartition("1 seeds in ")[0]
 
 
-def test_a_seed_is_the_same_run_whatever_the_interpreter_hashes(project_root):
+def test_seed_is_deterministic_across_hash_seeds(project_root):
     for seed in (7, 26):
         first = trace(seed, 1, project_root)
         assert len(first.splitlines()) > 500
@@ -79,7 +79,7 @@ def disk(seed: int = 0) -> SimulatedDisk:
     return SimulatedDisk(ROOT, random.Random(seed))
 
 
-def written(one: SimulatedDisk, name: str, data: bytes, *, sync: bool) -> Path:
+def write_file(one: SimulatedDisk, name: str, data: bytes, *, sync: bool) -> Path:
     path = ROOT / name
     descriptor = one.create(path)
     one.write(descriptor, data, path)
@@ -92,22 +92,22 @@ def test_a_synced_file_loses_its_name_unless_its_directory_is_synced():
     found = set()
     for seed in range(50):
         one = disk(seed)
-        path = written(one, "a", b"x" * 10, sync=True)
+        path = write_file(one, "a", b"x" * 10, sync=True)
         one.crash(power=True)
         found.add(path in one.names)
     assert found == {True, False}
     one = disk()
-    path = written(one, "a", b"x" * 10, sync=True)
+    path = write_file(one, "a", b"x" * 10, sync=True)
     one.sync_directory(ROOT)
     one.crash(power=True)
     assert one.read(path) == b"x" * 10
 
 
-def test_what_was_not_synced_is_lost_kept_or_torn():
+def test_unsynced_data_is_lost_kept_or_torn():
     outcomes = set()
     for seed in range(300):
         one = disk(seed)
-        path = written(one, "a", b"a" * 100, sync=True)
+        path = write_file(one, "a", b"a" * 100, sync=True)
         one.sync_directory(ROOT)
         one.write(one.open(path), b"b" * 1000, path)
         one.crash(power=True)
@@ -120,16 +120,16 @@ def test_what_was_not_synced_is_lost_kept_or_torn():
 
 def test_a_killed_process_loses_nothing():
     one = disk()
-    path = written(one, "a", b"x", sync=False)
+    path = write_file(one, "a", b"x", sync=False)
     one.crash(power=False)
     assert one.read(path) == b"x"
 
 
-def test_names_of_one_directory_survive_in_order():
+def test_directory_changes_survive_in_order():
     for seed in range(100):
         one = disk(seed)
         for name in "abc":
-            written(one, name, b"", sync=True)
+            write_file(one, name, b"", sync=True)
         one.sync_directory(ROOT)
         for name in "abc":
             one.remove(ROOT / name)
@@ -138,7 +138,7 @@ def test_names_of_one_directory_survive_in_order():
         assert "abc".endswith(left)
 
 
-def test_the_power_is_lost_at_the_operation_that_was_named():
+def test_power_loss_hits_the_chosen_operation():
     one = disk()
     one.power = 1
     descriptor = one.create(ROOT / "a")
@@ -147,18 +147,18 @@ def test_the_power_is_lost_at_the_operation_that_was_named():
 
 
 def put(engine: SimulatedEngine, key: bytes, value: bytes) -> None:
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     for family in (RECORDS, META):
-        engine.target(batch, family)
+        engine.select_column_family(batch, family)
         batch[key] = value
     engine.write(batch)
 
 
-def test_a_store_keeps_whole_writes_from_the_oldest_on():
+def test_store_keeps_a_prefix_of_atomic_writes():
     found = set()
     for seed in range(100):
         one = disk(seed)
-        files = SimulatedFiles(one)
+        files = SimulatedFileSystem(one)
         engine = files.open_engine(ROOT / "store")
         one.sync_directory(ROOT)
         for number in range(5):
@@ -173,13 +173,13 @@ def test_a_store_keeps_whole_writes_from_the_oldest_on():
     assert found == {2, 3, 4, 5}
 
 
-def test_deleting_a_range_leaves_what_the_batch_puts_afterwards():
-    engine = SimulatedFiles(disk()).open_engine(ROOT / "store")
+def test_delete_range_keeps_later_puts_of_the_batch():
+    engine = SimulatedFileSystem(disk()).open_engine(ROOT / "store")
     for key in (b"a", b"b", b"c"):
         put(engine, key, b"1")
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     engine.delete_range(batch, RECORDS, b"a", b"c")
-    engine.target(batch, RECORDS)
+    engine.select_column_family(batch, RECORDS)
     batch[b"b"] = b"2"
     engine.write(batch)
     assert dict(engine.scan(RECORDS, b"", b"\xff")) == {b"b": b"2", b"c": b"1"}

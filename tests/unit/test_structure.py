@@ -38,7 +38,7 @@ def check() -> ModuleType:
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
     ],
 )
-def test_a_fault_is_reported(check: ModuleType, sources: dict[str, str], complaint: str) -> None:
+def test_violation_is_reported(check: ModuleType, sources: dict[str, str], complaint: str) -> None:
     [found] = check.complaints({Path(path): source for path, source in sources.items()})
     assert complaint in found
 
@@ -55,5 +55,5 @@ def test_a_fault_is_reported(check: ModuleType, sources: dict[str, str], complai
         {"nodes/a/x.py": "class _Same:\n    pass\n", "nodes/a/y.py": "class _Same:\n    pass\n"},
     ],
 )
-def test_sound_modules_pass(check: ModuleType, sources: dict[str, str]) -> None:
+def test_valid_modules_pass(check: ModuleType, sources: dict[str, str]) -> None:
     assert check.complaints({Path(path): source for path, source in sources.items()}) == []

@@ -16,8 +16,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quiesce import constraints, unicode, unicode_tables
-from quiesce.indexing import KeyField, UnfitKey, encode_value
+from quiesce import unicode, unicode_tables
+from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
+from quiesce_core.schema import constraints
 from tests.paths import ROOT
 
 same_unicode = pytest.mark.skipif(
@@ -37,8 +38,8 @@ EXEMPT = {
     "quiesce/errors.py": "only for the names and docstrings of its classes",
     "quiesce/text.py": "apply only formats numbers and times with it",
     "quiesce/audit.py": "apply only hashes entries with it",
-    "quiesce/snapshot/pages.py": "only for the text of an error about a damaged object",
-    "quiesce/snapshot/containers.py": "only for bytes",
+    "quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
+    "quiesce_core/snapshot/containers.py": "only for bytes",
     "quiesce/records/types.py": "apply only takes constants from it",
     "nodes/store/__init__.py": "only for the names of its attributes",
     "nodes/store/rocksdb_files.py": "only for bytes",
@@ -94,7 +95,7 @@ def table_uses(tree: ast.Module) -> Iterator[ast.AST]:
 
 def test_apply_restore_and_check_use_no_table_of_the_interpreter():
     modules = replicated_modules()
-    assert {"quiesce/indexing.py", "quiesce/constraints.py", "quiesce/addresses.py"} <= modules.keys()
+    assert {"quiesce/indexing.py", "quiesce_core/schema/constraints.py", "quiesce/addresses.py"} <= modules.keys()
     uses = [f"{name}:{node.lineno}: {ast.unparse(node)}" for name, tree in modules.items() for node in table_uses(tree)]
     assert not uses, "use quiesce.unicode"
 
@@ -102,7 +103,7 @@ def test_apply_restore_and_check_use_no_table_of_the_interpreter():
 @pytest.mark.parametrize(
     "code", ["a.casefold()", "map(str.lower, a)", "a.strip()", "a.split(None, 1)", "f'{a!r}'", r"r'#\d+'", "re.I"]
 )
-def test_static_check_finds(code):
+def test_static_check_finds_table_use(code):
     assert list(table_uses(ast.parse(code)))
 
 
@@ -136,10 +137,10 @@ def test_tables_never_change():
 def test_every_character_is_treated_as_in_python_3_11():
     characters = "".join(map(chr, range(sys.maxunicode + 1)))
     assert unicode.fold_case(characters) == characters.casefold()
-    assert unicode.upper_case(characters) == characters.upper()
-    assert unicode.lower_case(characters.replace("Σ", "")) == characters.replace("Σ", "").lower()
+    assert unicode.to_upper_case(characters) == characters.upper()
+    assert unicode.to_lower_case(characters.replace("Σ", "")) == characters.replace("Σ", "").lower()
     assert unicode.split_at_spaces(characters) == characters.split()
-    assert unicode.ascii_digits(characters) == re.sub(r"\d", lambda digit: str(int(digit[0])), characters)
+    assert unicode.to_ascii_digits(characters) == re.sub(r"\d", lambda digit: str(int(digit[0])), characters)
     assert unicode.is_printable("".join(filter(str.isprintable, characters)))
     edges = [pair for pair in itertools.pairwise(characters) if pair[0].isprintable() != pair[1].isprintable()]
     assert all(unicode.is_printable(character) == character.isprintable() for pair in edges for character in pair)
@@ -148,19 +149,19 @@ def test_every_character_is_treated_as_in_python_3_11():
 @same_unicode
 @given(st.text("ΣΣaΑ1 .'\u0301ʰİ"))
 def test_sigma_at_the_end_of_a_word(text):
-    assert unicode.lower_case(text) == text.lower()
+    assert unicode.to_lower_case(text) == text.lower()
 
 
 def test_names_that_differ_in_a_later_unicode_version_do_not_collide():
     """In Unicode 16 the last character is a letter. So the sigma does not end the word, and becomes σ."""
-    assert unicode.lower_case("AΣ\ua7cd") != unicode.lower_case("aς\ua7cd")
+    assert unicode.to_lower_case("AΣ\ua7cd") != unicode.to_lower_case("aς\ua7cd")
 
 
 @same_unicode
 @given(st.recursive(st.text() | st.text("\\xu0a7'\"é\xa0\U0001fae8\U0001f600"), st.lists), st.integers(2, 60))
 def test_short_repr(value, length):
     text = repr(value)
-    assert unicode.short_repr(value, length) == (text if len(text) <= length else text[: length - 1] + "…")
+    assert unicode.format_short_repr(value, length) == (text if len(text) <= length else text[: length - 1] + "…")
 
 
 def numbers(*usual: str) -> st.SearchStrategy[str]:
@@ -185,7 +186,7 @@ def test_dates_are_read_as_by_python_3_11(text):
             expected = round(dt.datetime.strptime(text, form).replace(tzinfo=dt.UTC).timestamp() * 1000)
         except ValueError:
             continue
-    assert constraints._millis(text) == expected
+    assert constraints._parse_date_ms(text) == expected
 
 
 @same_unicode
@@ -195,7 +196,7 @@ def test_bounds_are_read_as_by_python_3_11(text):
         expected = Decimal(text)
     except InvalidOperation:
         expected = None
-    assert constraints._bound("DECIMAL", text) == expected
+    assert constraints._parse_bound("DECIMAL", text) == expected
 
 
 @same_unicode
@@ -205,7 +206,7 @@ def test_base64_is_read_as_by_python_3_11():
         try:
             expected = b"\x02" + base64.b64decode(text, validate=True).replace(b"\x00", b"\x00\xff") + b"\x00\x00"
         except ValueError:
-            with pytest.raises(UnfitKey):
+            with pytest.raises(InvalidKeyValue):
                 encode_value(KeyField("BINARY"), text)
         else:
             assert encode_value(KeyField("BINARY"), text) == expected

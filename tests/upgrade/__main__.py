@@ -20,7 +20,7 @@ from pathlib import Path
 
 from nodes.levels import LEVEL
 from quiesce.errors import NodeBelowLevel
-from tests.deaths.field import Field, Wrong
+from tests.deaths.harness import CrashHarness, InvariantViolated
 from tests.scenarios.cluster import use_test_certificate
 from tests.upgrade.builds import Build, NoLastVersion, last_version, next_version, recorded_versions, without_restart
 from tests.upgrade.replay import differences, made_logs
@@ -35,7 +35,7 @@ _COMMANDS = ("nodes", "databases", "backup", "jobs", "snapshots verify latest", 
 class Upgrade:
     """Exchanges nodes, and checks after each exchange that all is well. The cluster must not run yet."""
 
-    def __init__(self, field: Field, rng: random.Random, build: Build) -> None:
+    def __init__(self, field: CrashHarness, rng: random.Random, build: Build) -> None:
         self._field = field
         self._rng = rng
         self._builds = dict.fromkeys(field.cluster.nodes, build)
@@ -81,16 +81,16 @@ class Upgrade:
         for _ in range(_BACKUPS):
             job = field.back_up()
             if job.diverged_nodes:
-                raise Wrong(f"nodes {list(job.diverged_nodes)} differ from the others")
+                raise InvariantViolated(f"nodes {list(job.diverged_nodes)} differ from the others")
             if len(job.confirmed_nodes) == len(self._builds):
                 break
         else:
-            raise Wrong(f"only nodes {list(job.confirmed_nodes)} have confirmed the backup")
+            raise InvariantViolated(f"only nodes {list(job.confirmed_nodes)} have confirmed the backup")
         field.check_repository()
         field.check_writers()
         self._cluster_ids |= {status.cluster_id for status in map(field.status, self._builds) if status is not None}
         if len(self._cluster_ids) != 1:
-            raise Wrong(f"the id of the cluster has changed: {sorted(self._cluster_ids)}")
+            raise InvariantViolated(f"the id of the cluster has changed: {sorted(self._cluster_ids)}")
         versions = ", ".join(build.name for _, build in sorted(self._builds.items()))
         print(f"  {versions:<28} level {self.level()}, backup of node {job.node_id}, {_since(began)}", flush=True)
 
@@ -118,7 +118,7 @@ class Upgrade:
                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=_SERVES_S, check=False,
             )  # fmt: skip
             if done.returncode != 0:
-                raise Wrong(f"`quiesce {command}` of version {build.name} failed:\n{done.stdout}")
+                raise InvariantViolated(f"`quiesce {command}` of version {build.name} failed:\n{done.stdout}")
         print(f"  commands of version {build.name} succeed", flush=True)
 
     def is_refused(self, build: Build) -> None:
@@ -129,7 +129,7 @@ class Upgrade:
         older = build.daemon(self._field.cluster.nodes[node])
         older.start()
         if (found := older.wait_for_failure()) is not NodeBelowLevel:
-            raise Wrong(f"node {node} of version {build.name} ended with {found}:\n{older.tail()}")
+            raise InvariantViolated(f"node {node} of version {build.name} ended with {found}:\n{older.tail()}")
         print(f"  version {build.name} is refused with NodeBelowLevel", flush=True)
         self._exchange(node, own)
         self._check()
@@ -141,7 +141,7 @@ def _since(began: float) -> str:
 
 def _run(directory: Path, last: Build, last_level: int, rng: random.Random) -> None:
     this, following = Build("this"), next_version(directory / "next")
-    field = Field(directory / "cluster", coordinators=2)
+    field = CrashHarness(directory / "cluster", coordinators=2)
     # At first, all daemons run as after the installation of this version, before their restart.
     upgrade = Upgrade(field, rng, without_restart(last, this, directory / "workers"))
     with field:
@@ -174,8 +174,8 @@ def _run(directory: Path, last: Build, last_level: int, rng: random.Random) -> N
             upgrade.hold_level(False)
             upgrade.has(LEVEL + 1)
             upgrade.is_refused(this)
-        except (Wrong, TimeoutError, AssertionError) as error:
-            raise Wrong(f"{error}\n{field.last_words()}") from error
+        except (InvariantViolated, TimeoutError, AssertionError) as error:
+            raise InvariantViolated(f"{error}\n{field.last_words()}") from error
         writes = sum(len(writer.created) for writer in field.writers)
     print(f"{writes} writes were acknowledged, none failed")
 
@@ -203,7 +203,7 @@ def main(arguments: list[str]) -> int:
         use_test_certificate(Path(directory) / "certificates")
         try:
             _run(Path(directory), last, last_level, random.Random(seed))
-        except Wrong as error:
+        except InvariantViolated as error:
             print(f"WRONG after {_since(began)}, seed {seed}: {error}", flush=True)
             return 1
     print(f"all that must hold held: {_since(began)}")

@@ -11,7 +11,7 @@ from typing import TextIO
 
 from nodes.state import ReplicatedState
 from nodes.store.engine import FAMILIES
-from nodes.store.keys import after
+from nodes.store.keys import get_prefix_end
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ def results(entries: list[Entry]) -> dict[str, object]:
         rows = {
             f"{family} {key.hex()}": value.hex()
             for family in FAMILIES
-            for key, value in state.store.engine.scan(family, b"", after(b""))
+            for key, value in state.store.engine.scan(family, b"", get_prefix_end(b""))
         }
         state.close()
         return {"outcomes": outcomes, "rows": rows}

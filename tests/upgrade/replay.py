@@ -11,7 +11,7 @@ import hypothesis
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
-from nodes.levels import needed_level
+from nodes.levels import get_required_level
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, LogEntry, Outcome
 from tests.paths import ROOT
@@ -35,7 +35,7 @@ def made_logs(seed: int, level: int) -> list[list[Command]]:
     )  # fmt: skip
     @hypothesis.given(st.lists(COMMANDS, min_size=10, max_size=20))
     def keep(sent: list[Command]) -> None:
-        logs.append([raise_level, *prelude(), *(command for command in sent if needed_level(command) <= level)])
+        logs.append([raise_level, *prelude(), *(command for command in sent if get_required_level(command) <= level)])
 
     keep()
     return logs

@@ -151,7 +151,7 @@ impl<'data> Reading<'data> {
 
     fn types(&mut self) -> Option<&'data [u8]> {
         let text = self.string()?;
-        // An entry `name==b` changes the value of that field: see quiesce/orientdb/json_text.py.
+        // An entry `name==b` changes the value of that field: see quiesce_core/orientdb/json_text.py.
         let ours = text.windows(3).any(|part| part == b"==b");
         (!ours && !text.contains(&b'\\')).then_some(text)
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from tests.nemesis.field import FaultContext
+from tests.nemesis.fault_context import FaultContext
 
 
 class Fault:

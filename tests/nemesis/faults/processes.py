@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 from quiesce.errors import QuiesceError
+from tests.nemesis.fault_context import FaultContext, FaultIneffective
 from tests.nemesis.faults.fault import Fault
-from tests.nemesis.field import FaultContext, NotInForce
-from tests.nemesis.raw import Raw
+from tests.nemesis.raw_client import RawClient
 
 
 async def choose(field: FaultContext, rng: Random, who: str) -> list[int]:
@@ -38,7 +38,7 @@ class Kill(Fault):
 
     async def confirm(self, field: FaultContext, rng: Random, *, alone: bool) -> None:
         if running := [node for node in self._nodes if field.nodes.daemons[node].running]:
-            raise NotInForce(f"{running} still run")
+            raise FaultIneffective(f"{running} still run")
         if alone and self._who == "leader":
             await field.until_deposed(self._nodes[0], self._began, asked=False)
 
@@ -79,14 +79,14 @@ class Pause(Fault):
         field.nodes.resume(self._nodes)
 
 
-class Transfer(Fault):
+class LeaderTransfer(Fault):
     """Transfers leadership to another node, three times in a row."""
 
     def __init__(self) -> None:
         self._moved = False
 
     async def begin(self, field: FaultContext, rng: Random) -> str:
-        raw = Raw(field.nodes, rng)
+        raw = RawClient(field.nodes, rng)
         moves: list[str] = []
         try:
             for _ in range(3):
@@ -105,4 +105,4 @@ class Transfer(Fault):
 
     async def confirm(self, field: FaultContext, rng: Random, *, alone: bool) -> None:
         if alone and not self._moved:
-            raise NotInForce("leadership never moved")
+            raise FaultIneffective("leadership never moved")

@@ -11,13 +11,13 @@ from quiesce import AsyncClient
 from quiesce.errors import StaleVersion
 from quiesce.records import Record, update
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from tests.nemesis.clients import WorkloadClient, open_way
 from tests.nemesis.history import Operation
-from tests.nemesis.keyed import Answer
-from tests.nemesis.outcomes import Failed, Unknown, by_hand
-from tests.nemesis.raw import STALE
-from tests.nemesis.ways import CallPath, open_way
-from tests.nemesis.workloads.ring import CLASS, DATABASE, RegisterKey, Ring, value_of
-from tests.nemesis.world import Contents, World
+from tests.nemesis.key_history import Completion
+from tests.nemesis.outcomes import DefiniteFailure, Indeterminate, by_hand
+from tests.nemesis.raw_client import STALE
+from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workloads.key_pool import CLASS, DATABASE, KeyPool, RegisterKey, value_of
 
 _CLIENTS = {"session": 4, "hand": 2, "twice": 2}
 # Clients that make several requests at the same moment. These share calls and log entries.
@@ -26,12 +26,12 @@ _STALE_READERS = 2
 _PAUSE_S = 0.01
 
 
-class Registers:
+class RegisterWorkload:
     """The registers, and the clients that work with them."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorkloadContext) -> None:
         self._world = world
-        self._ring = Ring(world)
+        self._ring = KeyPool(world)
 
     async def prepare(self, client: AsyncClient) -> None:
         await client.create_database(DATABASE)
@@ -82,17 +82,17 @@ class Registers:
                 node = raw.any_node()
                 try:
                     answer = await by_hand(raw.get(node, DATABASE, keys, STALE))
-                except (Failed, Unknown):
+                except (DefiniteFailure, Indeterminate):
                     recorder.count("stale read", "failed")
                     continue
                 recorder.count("stale read", "ok")
                 # An index that one node has applied is committed. All later linearizable reads must see it.
                 recorder.floor = max(recorder.floor, answer.index)
-                for record in map(Record.of, answer.records):
+                for record in map(Record.from_proto, answer.records):
                     keys[record.rid].see(answer.index, record, f"{name} at node {node}")
 
 
-async def _operate(key: RegisterKey, way: CallPath, name: str, turn: int, rng: Random) -> None:
+async def _operate(key: RegisterKey, way: WorkloadClient, name: str, turn: int, rng: Random) -> None:
     kind = rng.choices(["read", "write", "cas"], [45, 25, 30])[0]
     if kind == "read":
         await key.run(name, kind, None, lambda: _read(key, way, name))
@@ -106,18 +106,18 @@ async def _operate(key: RegisterKey, way: CallPath, name: str, turn: int, rng: R
     await key.run(name, kind, (expected, value), lambda: _write(key, way, name, value, expected))
 
 
-async def _read(key: RegisterKey, way: CallPath, name: str) -> Answer:
+async def _read(key: RegisterKey, way: WorkloadClient, name: str) -> Completion:
     found, index = await way.get(DATABASE, [key.rid])
     record = found.get(key.rid)
     if record is None:
-        return Answer((0, "no such record"), index)
+        return Completion((0, "no such record"), index)
     if index:
         key.see(index, record, name)
     key.version = max(key.version, record.version)
-    return Answer((record.version, value_of(record)), index)
+    return Completion((record.version, value_of(record)), index)
 
 
-async def _write(key: RegisterKey, way: CallPath, name: str, value: str, expected: int | None) -> Answer:
+async def _write(key: RegisterKey, way: WorkloadClient, name: str, value: str, expected: int | None) -> Completion:
     change = update(key.rid, {"@class": CLASS, "value": value}, expected_version=expected)
     try:
         answer = await way.write(DATABASE, [change])
@@ -125,8 +125,8 @@ async def _write(key: RegisterKey, way: CallPath, name: str, value: str, expecte
         if expected is None:
             raise
         key.version = max(key.version, found := int(error.fields["actual"]))
-        return Answer((False, found))
+        return Completion((False, found))
     version = answer[0].version
     key.version = max(key.version, version)
     key.changed(answer.log_index, version, value, name)
-    return Answer(version if expected is None else (True, version), answer.log_index, changed=True)
+    return Completion(version if expected is None else (True, version), answer.log_index, changed=True)

@@ -10,12 +10,12 @@ from quiesce import AsyncClient
 from quiesce.errors import QuiesceError, StaleVersion
 from quiesce.records import Record, create, update
 from quiesce.v1.record_pb2 import ScanResponse
+from tests.nemesis.clients import WorkloadClient, open_way
 from tests.nemesis.history import Operation
-from tests.nemesis.outcomes import Failed, Unknown, by_client, by_hand
-from tests.nemesis.raw import LINEARIZABLE, STALE
-from tests.nemesis.ways import CallPath, open_way
+from tests.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
+from tests.nemesis.raw_client import LINEARIZABLE, STALE
+from tests.nemesis.workload_context import Contents, WorkloadContext
 from tests.nemesis.workloads.bank import Bank, Transfer
-from tests.nemesis.world import Contents, World
 
 _CLIENTS = {"session": 2, "hand": 1, "twice": 1}
 # After this many transfers, another bank is opened, because an audit reads all records of a bank.
@@ -23,10 +23,10 @@ _MAX_TRANSFERS = 400
 _PAUSE_S, _AUDIT_S = 0.02, 0.3
 
 
-class Transfers:
+class BankWorkload:
     """The banks, and the clients that work with them."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorkloadContext) -> None:
         self._world = world
         self._opened = 0
         self._banks: list[Bank] = []
@@ -90,7 +90,7 @@ class Transfers:
                 floor = recorder.floor if consistency == LINEARIZABLE else 0
                 try:
                     batches = await by_hand(raw.scan(node, bank.database, consistency))
-                except (Failed, Unknown):
+                except (DefiniteFailure, Indeterminate):
                     recorder.count("audit", "failed")
                     continue
                 except QuiesceError as error:
@@ -108,7 +108,7 @@ class Transfers:
                 bank, floor = self._banks[-1], recorder.floor
                 try:
                     batches = await by_client(_all(client, bank.database))
-                except (Failed, Unknown):
+                except (DefiniteFailure, Indeterminate):
                     recorder.count("audit", "failed")
                 else:
                     self._take(bank, name, batches, floor)
@@ -122,18 +122,18 @@ class Transfers:
             return
         (index,) = indexes
         recorder.saw(f"{who}: an audit", floor, index)
-        bank.check(who, [Record.of(record) for batch in batches for record in batch.records], index)
+        bank.check(who, [Record.from_proto(record) for batch in batches for record in batch.records], index)
 
 
 async def _all(client: AsyncClient, database: str) -> list[ScanResponse]:
     return [ScanResponse.FromString(batch) async for batch in client.scan_packed(database)]
 
 
-async def _transfer(bank: Bank, way: CallPath, rng: Random) -> tuple[str, int]:
+async def _transfer(bank: Bank, way: WorkloadClient, rng: Random) -> tuple[str, int]:
     giver, taker = rng.sample(bank.accounts, 2)
     try:
         found, _ = await way.get(bank.database, [giver, taker])
-    except (Failed, Unknown):
+    except (DefiniteFailure, Indeterminate):
         return "failed", 0
     amount = rng.randrange(1, 50)
     transfer = Transfer(len(bank.transfers), giver, taker, amount)
@@ -151,10 +151,10 @@ async def _transfer(bank: Bank, way: CallPath, rng: Random) -> tuple[str, int]:
     except StaleVersion:
         transfer.outcome = "failed"
         return "refused", 0
-    except Failed:
+    except DefiniteFailure:
         transfer.outcome = "failed"
         return "failed", 0
-    except Unknown:
+    except Indeterminate:
         return "unknown", 0
     transfer.outcome, transfer.index = "ok", answer.log_index
     return "ok", answer.log_index

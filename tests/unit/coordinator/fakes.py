@@ -11,33 +11,21 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequen
 from pathlib import Path
 from typing import Any
 
-from coordinator.backup.histories import Histories
-from coordinator.backup.jobs import JOBS, KEPT, Jobs
+from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS, BackupJobManager
+from coordinator.backup.lineage import LineageChecker
 from coordinator.backup.model import JobTimeouts
-from coordinator.daemon import now
-from coordinator.known_repositories import KnownRepositories
-from coordinator.leadership import Leadership, run_while_leading
-from coordinator.missing import MissingSnapshots
-from coordinator.repositories import Repositories, RepositoryThreads
-from coordinator.retention.keeper import Keeper
-from coordinator.runs import RunHistory
+from coordinator.daemon import read_clocks
+from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
+from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore
-from coordinator.snapshots import SnapshotsService
+from coordinator.snapshots.service import SnapshotsService
+from coordinator.state.leadership import Leadership, run_while_leading
+from coordinator.state.runs import RunHistory
 from quiesce import errors
-from quiesce.client import Written, WrittenRecord
+from quiesce.client import WriteResult, WrittenRecord
 from quiesce.records import RID, Record, RecordKind
-from quiesce.repository import open_repository
-from quiesce.rpc.measurements import Latencies
-from quiesce.snapshot import (
-    Manifest,
-    ManifestPosition,
-    PageTable,
-    TableSummary,
-    Totals,
-    content_id,
-    encode_manifest,
-    new_snapshot_id,
-)
 from quiesce.text import DAY_MS
 from quiesce.v1 import node_pb2, record_pb2
 from quiesce.v1.database_pb2 import ClassDefinition, Database, SchemaChange
@@ -51,6 +39,18 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
+from quiesce_core.repository import open_repository
+from quiesce_core.server.measurements import Latencies
+from quiesce_core.snapshot import (
+    Manifest,
+    ManifestPosition,
+    PageTable,
+    TableSummary,
+    Totals,
+    build_snapshot_id,
+    compute_table_content_id,
+    encode_manifest,
+)
 
 
 class FakeDocuments:
@@ -97,7 +97,7 @@ class FakeDocuments:
 
     async def write(
         self, database: str, operations: Sequence[record_pb2.Operation], *, timeout_s: float | None = None
-    ) -> Written:
+    ) -> WriteResult:
         self._called("write")
         if database not in self.databases:
             raise errors.UnknownDatabase(database=database)
@@ -108,7 +108,7 @@ class FakeDocuments:
             self.documents = before
             raise
         self._called("write_answer")
-        return Written(1, written)
+        return WriteResult(1, written)
 
     def _write(self, operation: record_pb2.Operation) -> WrittenRecord:
         match operation.WhichOneof("operation"):
@@ -164,10 +164,10 @@ POLICY = JobTimeouts(
 )
 
 
-NOTHING = content_id(PageTable([], [], []))
+NOTHING = compute_table_content_id(PageTable([], [], []))
 
 
-def draft(repository: str, snapshot_id: str, node_id: int, epoch: int, content: str = NOTHING) -> bytes:
+def make_draft(repository: str, snapshot_id: str, node_id: int, epoch: int, content: str = NOTHING) -> bytes:
     """The draft of a manifest with nothing in it, whose table is in the repository."""
     table = PageTable([], [], [])
     digest, size = open_repository(repository).put_table(table)
@@ -190,10 +190,10 @@ def draft(repository: str, snapshot_id: str, node_id: int, epoch: int, content: 
     )
 
 
-def snapshot_ids(name: str = "one") -> Callable[[], str]:
+def make_snapshot_id_generator(name: str = "one") -> Callable[[], str]:
     numbers = itertools.count(1)
     seed = sum(name.encode()) << 12
-    return lambda: new_snapshot_id(1_795_000_000_000, seed + next(numbers))
+    return lambda: build_snapshot_id(1_795_000_000_000, seed + next(numbers))
 
 
 class FakeCluster(FakeDocuments):
@@ -401,7 +401,7 @@ class FakeCluster(FakeDocuments):
             if error := self.fail_at.get(self.calls.count("worker")):
                 raise error
             content = self.held.get(node_id, NOTHING)
-            manifest = draft(request.repository, request.snapshot_id, node_id, request.epoch, content)
+            manifest = make_draft(request.repository, request.snapshot_id, node_id, request.epoch, content)
             yield node_pb2.SnapshotProgress(phase=node_pb2.SnapshotProgress.PHASE_DONE, manifest_draft=manifest)
         finally:
             self.worker_stopped += 1
@@ -415,11 +415,13 @@ class FakeCluster(FakeDocuments):
         self._called("delete_checkpoint")
         self.checkpoints.pop(epoch, None)
 
-    async def client_latency(self, node_id: int, *, since: int = 0, timeout_s: float = 2.0) -> GetClientLatencyResponse:
+    async def get_client_latency(
+        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
+    ) -> GetClientLatencyResponse:
         self._called("client_latency")
         second = since + 1
         writes = Latencies({self.write_us: self.writes} if self.writes else {})
-        return GetClientLatencyResponse(second=second, seconds=1, writes=writes.message())
+        return GetClientLatencyResponse(second=second, seconds=1, writes=writes.to_proto())
 
     async def set_worker_rate(
         self, node_id: int, epoch: int, rate_limit: int, *, fence: int = 0, timeout_s: float = 2.0
@@ -451,32 +453,34 @@ def new_repository(path: Path) -> str:
     return open_repository(path / "repository", create=True).location
 
 
-def make_histories(cluster: FakeCluster) -> Histories:
-    return Histories(cluster, RunHistory(cluster, JOBS, kept=KEPT), new_threads().known)
+def make_histories(cluster: FakeCluster) -> LineageChecker:
+    return LineageChecker(
+        cluster, RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS), new_threads().known_repositories
+    )
 
 
-def make_keeper(
+def make_pruner(
     cluster: FakeCluster, repository: str, clock: Callable[[], int], cluster_clock: Callable[[], int] = lambda: 0
-) -> Keeper:
+) -> Pruner:
     """Return the retention of a coordinator whose default repository is `repository`."""
 
     async def ask_nodes() -> int:
         return cluster_clock()
 
-    return Keeper(
+    return Pruner(
         policies=PolicyStore(cluster),
         cluster_id=lambda: "fake",
-        decisions=make_histories(cluster).decisions,
+        load_decisions=make_histories(cluster).load_decisions,
         threads=new_threads(),
         clock=clock,
         cluster_clock=ask_nodes,
         locate=lambda name: name or repository,
-        default=repository,
+        default_repository=repository,
         grace_ms=DAY_MS,
     )
 
 
-def make_snapshots_service(keeper: Keeper, repository: str, clock: Callable[[], int]) -> SnapshotsService:
+def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], int]) -> SnapshotsService:
     """Return the service for the snapshots in `repository`. It cannot restore, because no nodes wait."""
 
     @contextlib.asynccontextmanager
@@ -484,9 +488,11 @@ def make_snapshots_service(keeper: Keeper, repository: str, clock: Callable[[], 
         yield FakeCluster()
 
     return SnapshotsService(
-        repositories=Repositories(keeper.threads),
-        keeper=keeper,
-        missing=MissingSnapshots(FakeCluster(), KnownRepositories(FakeDocuments(), {"default": repository}), clock),
+        repositories=Repositories(pruner.threads),
+        pruner=pruner,
+        missing=MissingSnapshotMonitor(
+            FakeCluster(), KnownRepositories(FakeDocuments(), {"default": repository}), clock
+        ),
         histories=make_histories(FakeCluster()),
         locate=lambda name: name or repository,
         clock=clock,
@@ -502,25 +508,25 @@ class LeadingJobs:
         self, cluster: FakeCluster, *, name: str = "one", timeouts: JobTimeouts = POLICY, ttl_ms: int = 1_000
     ) -> None:
         self.leadership = Leadership(
-            cluster, holder=name, address=f"{name}:1", clock_ms=lambda: now().mono_ms, ttl_ms=1_000
+            cluster, holder=name, address=f"{name}:1", clock_ms=lambda: read_clocks().mono_ms, ttl_ms=1_000
         )
         self.snapshots = Repositories(new_threads())
-        self.jobs = Jobs(
+        self.jobs = BackupJobManager(
             client=cluster,
             repositories=self.snapshots,
             timeouts=timeouts,
-            clock=now,
-            new_snapshot_id=snapshot_ids(name),
+            clock=read_clocks,
+            new_snapshot_id=make_snapshot_id_generator(name),
             addresses="n:1",
             leadership=self.leadership,
         )
         self.tasks: list[asyncio.Task[None]] = []
 
-    def start(self, *beside: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        works = [self.jobs.lead, *beside]
+    def start(self, *other_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        works = [self.jobs.run_as_leader, *other_loops]
         self.tasks = [
             asyncio.create_task(self.leadership.run()),
-            asyncio.create_task(run_while_leading(self.leadership, works, self.jobs.leave)),
+            asyncio.create_task(run_while_leading(self.leadership, works, self.jobs.abandon_jobs)),
         ]
 
     async def die(self) -> None:
@@ -528,10 +534,10 @@ class LeadingJobs:
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        await self.jobs.leave()
+        await self.jobs.abandon_jobs()
 
     async def stop(self) -> None:
         """End in good order."""
         await self.jobs.stop(4.0)
-        await self.leadership.give_back()
+        await self.leadership.release()
         await self.die()

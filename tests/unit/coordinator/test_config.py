@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner
 
 from coordinator import daemon
-from coordinator.command import coordinator
-from coordinator.config import KEYS, CoordinatorConfig, coordinator_config
-from quiesce.daemon.configuration import read_toml
+from coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
 from quiesce.errors import InvalidConfiguration
+from quiesce_core.daemon.configuration import read_toml
+from quiesce_tools.cli.commands.coordinator import coordinator
 
 
 @pytest.mark.parametrize(
@@ -38,16 +38,20 @@ from quiesce.errors import InvalidConfiguration
         ({"repositories": "offsite"}, "offsite: .*it is empty"),
     ],
 )
-def test_refuses(values: dict[str, object], said: str) -> None:
+def test_invalid_values_are_rejected(values: dict[str, object], said: str) -> None:
     with pytest.raises(InvalidConfiguration, match=said):
-        coordinator_config(values)
+        parse_coordinator_config(values)
 
 
 def test_the_webhook_is_a_url_or_in_a_file_and_no_error_shows_it(tmp_path: Path) -> None:
     url, file = "https://hooks.example.com:8443/T0/secret", tmp_path / "webhook"
     file.write_text(f"{url}\n")
-    assert coordinator_config({"webhook": url}).webhook == coordinator_config({"webhook": str(file)}).webhook == url
-    assert not coordinator_config({}).webhook
+    assert (
+        parse_coordinator_config({"webhook": url}).webhook
+        == parse_coordinator_config({"webhook": str(file)}).webhook
+        == url
+    )
+    assert not parse_coordinator_config({}).webhook
     file.write_text("")
     invalid = (
         "htps://a/secret",
@@ -59,13 +63,11 @@ def test_the_webhook_is_a_url_or_in_a_file_and_no_error_shows_it(tmp_path: Path)
     )
     for value in (*invalid, str(file), str(tmp_path / "secret")):
         with pytest.raises(InvalidConfiguration, match="webhook: ") as refused:
-            coordinator_config({"webhook": value})
+            parse_coordinator_config({"webhook": value})
         assert "secret" not in str(refused.value)
 
 
-def test_flags_go_before_the_environment_and_that_before_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[CoordinatorConfig] = []
 
     async def serve(config: CoordinatorConfig) -> None:
@@ -86,11 +88,11 @@ def test_flags_go_before_the_environment_and_that_before_the_file(
     assert config.timeouts.attempts == 2
     assert config.cluster == ("a:1", "b:2")
     assert config.repositories == {"default": "/environment", "offsite": "s3://bucket/shop"}
-    assert coordinator_config({"repositories": "a=/1, b=/2/"}).repositories == {"a": "/1", "b": "/2"}
+    assert parse_coordinator_config({"repositories": "a=/1, b=/2/"}).repositories == {"a": "/1", "b": "/2"}
     assert config.listen == "127.0.0.1:7100"
 
 
-def test_a_file_with_a_key_that_does_not_exist(tmp_path: Path) -> None:
+def test_unknown_key_in_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "coordinator.toml"
     file.write_text("leese = 3\n")
     with pytest.raises(InvalidConfiguration, match="no key `leese`"):
@@ -102,8 +104,8 @@ def test_a_file_with_a_key_that_does_not_exist(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["50", "0ms", "-5ms", "61s", "soon", 50])
-def test_a_latency_budget_without_a_unit_or_a_sense_is_refused(text: object) -> None:
+def test_invalid_latency_budget_is_rejected(text: object) -> None:
     with pytest.raises(InvalidConfiguration, match="latency_budget"):
-        coordinator_config({"latency_budget": text})
-    assert coordinator_config({}).timeouts.latency_budget_ms == 0
-    assert coordinator_config({"latency_budget": "50ms"}).timeouts.latency_budget_ms == 50
+        parse_coordinator_config({"latency_budget": text})
+    assert parse_coordinator_config({}).timeouts.latency_budget_ms == 0
+    assert parse_coordinator_config({"latency_budget": "50ms"}).timeouts.latency_budget_ms == 50

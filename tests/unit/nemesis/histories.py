@@ -46,7 +46,7 @@ def brute_force(history: Sequence[Operation], model: Model[Any]) -> bool:
     for count in range(len(unknown) + 1):
         for some in itertools.combinations(unknown, count):
             for order in itertools.permutations([*known, *some]):
-                if _respects_time(order) and _possible(order, model):
+                if _respects_time(order) and _is_valid_order(order, model):
                     return True
     return False
 
@@ -59,14 +59,14 @@ def _respects_time(order: Sequence[Operation]) -> bool:
     )
 
 
-def _possible(order: Iterable[Operation], model: Model[Any]) -> bool:
+def _is_valid_order(order: Iterable[Operation], model: Model[Any]) -> bool:
     states = {model.initial}
     for one in order:
         states = {after for state in states for after in model.step(state, one)}
     return bool(states)
 
 
-def run_register(seed: int, operations: int, clients: int, unknown: float) -> list[Operation]:
+def simulate_register(seed: int, operations: int, clients: int, unknown: float) -> list[Operation]:
     """Run clients against a correct register of versions; each operation takes effect at some time within it, and one
     of unknown outcome at any later time, or never.
     """
@@ -93,14 +93,14 @@ def run_register(seed: int, operations: int, clients: int, unknown: float) -> li
         elif kind == "cas":
             one.argument = (0, number)
         free_at[client] = returned + rng.randrange(1, 50)
-    _happen(effects, rng)
+    _apply_effects(effects, rng)
     for one in history:
         if one.unknown:
             one.result = None
     return history
 
 
-def _happen(effects: list[tuple[int, int, Operation]], rng: random.Random) -> None:
+def _apply_effects(effects: list[tuple[int, int, Operation]], rng: random.Random) -> None:
     version, value = 1, -1
     for _, number, one in sorted(effects, key=lambda effect: effect[:2]):
         if one.kind == "read":

@@ -6,13 +6,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import InvalidRequest
+from tests.nemesis.counterexample import explain, smallest
 from tests.nemesis.history import Operation
-from tests.nemesis.keyed import Answer, Key
+from tests.nemesis.key_history import Completion, KeyHistory
 from tests.nemesis.linearizability import Verdict, by_key, check
 from tests.nemesis.models import Register, UniqueKey, VersionedRegister
-from tests.nemesis.outcomes import Failed, Unknown
+from tests.nemesis.outcomes import DefiniteFailure, Indeterminate
 from tests.nemesis.recorder import Recorder
-from tests.nemesis.witness import explain, smallest
 from tests.sampling import examples, sample
 from tests.unit.nemesis.histories import (
     brute_force,
@@ -22,7 +22,7 @@ from tests.unit.nemesis.histories import (
     lookup,
     op,
     read,
-    run_register,
+    simulate_register,
     write,
 )
 
@@ -140,7 +140,7 @@ def test_not_linearizable(name):
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_the_order_in_which_a_history_is_written_down_does_not_matter(name):
+def test_verdict_is_independent_of_recording_order(name):
     model, history, _ = BAD[name]
     shuffled = history[:]
     random.Random(1).shuffle(shuffled)
@@ -197,28 +197,28 @@ def unique_keys(draw):
 
 @settings(max_examples=examples(400), deadline=None)
 @given(st.one_of(registers().map(lambda h: (REGISTER, h)), unique_keys().map(lambda h: (UniqueKey(), h))))
-def test_agrees_with_trying_every_order(case):
+def test_checker_agrees_with_brute_force(case):
     model, history = case
     assert bool(check(history, model)) == brute_force(history, model)
 
 
 @settings(max_examples=examples(400), deadline=None)
 @given(versioned())
-def test_agrees_with_trying_every_order_of_versions(history):
+def test_checker_agrees_with_brute_force_for_versioned_registers(history):
     assert bool(check(history, VERSIONED)) == brute_force(history, VERSIONED)
 
 
 @pytest.mark.parametrize("seed", sample(range(6), one_in=3))
 def test_long_histories_of_a_correct_register_pass_in_few_steps(seed):
-    history = run_register(seed, operations=10_000, clients=12, unknown=0.002)
+    history = simulate_register(seed, operations=10_000, clients=12, unknown=0.002)
     finding = check(history, VersionedRegister((1, -1)))
     assert finding.verdict is Verdict.LINEARIZABLE
     assert finding.steps < 2_000_000
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_one_wrong_answer_in_a_long_history_is_found(seed):
-    history = run_register(seed, operations=400, clients=6, unknown=0.02)
+def test_one_wrong_result_in_a_long_history_is_found(seed):
+    history = simulate_register(seed, operations=400, clients=6, unknown=0.02)
     assert check(history, VersionedRegister((1, -1)))
     rng = random.Random(seed)
     kind = rng.choice(["read", "write"])
@@ -232,7 +232,7 @@ def test_one_wrong_answer_in_a_long_history_is_found(seed):
     assert check(history, VersionedRegister((1, -1))).verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_a_search_that_passes_its_bound_is_no_pass():
+def test_search_that_exceeds_its_limit_does_not_pass():
     history = [write(n, 0, 100) for n in range(12)] + [read(99, 0, 101)]
     finding = check(history, REGISTER, most_steps=1_000)
     assert finding.verdict is Verdict.UNDECIDED
@@ -240,8 +240,8 @@ def test_a_search_that_passes_its_bound_is_no_pass():
     assert "undecided" in explain(history, REGISTER, finding)
 
 
-def test_the_witness_is_small_and_still_wrong():
-    history = run_register(7, operations=2_000, clients=4, unknown=0.01)
+def test_counterexample_is_small_and_not_linearizable():
+    history = simulate_register(7, operations=2_000, clients=4, unknown=0.01)
     wrong = next(one for one in history[1_500:] if one.kind == "read" and not one.unknown)
     wrong.result = (wrong.result[0] - 8, wrong.result[1])
     model = VersionedRegister((1, -1))
@@ -253,7 +253,7 @@ def test_the_witness_is_small_and_still_wrong():
     assert "cannot be explained" in explain(history, model, finding)
 
 
-def test_keys_are_judged_apart():
+def test_keys_are_checked_independently():
     history: list[Operation] = [
         op("write", 1, None, 0, 1, "x"),
         op("read", None, 0, 2, 3, "y"),
@@ -264,7 +264,7 @@ def test_keys_are_judged_apart():
     assert all(check(part, REGISTER) for part in keys.values())
 
 
-def settled(value: object, invoked: int, until: int) -> Operation:
+def make_settled_write(value: object, invoked: int, until: int) -> Operation:
     """Return a write of unknown outcome that could take effect until its client had settled it."""
     operation = write(value, invoked, None)
     operation.settled = until
@@ -274,16 +274,19 @@ def settled(value: object, invoked: int, until: int) -> Operation:
 @pytest.mark.parametrize(
     ("history", "verdict"),
     [
-        ([settled(1, 0, 9), read(0, 5, 6), read(1, 7, 12)], Verdict.LINEARIZABLE),
-        ([settled(1, 0, 9), read(0, 5, 6), read(0, 10, 12)], Verdict.LINEARIZABLE),
-        ([settled(1, 0, 9), write(2, 5, 6), read(1, 10, 12)], Verdict.LINEARIZABLE),
+        ([make_settled_write(1, 0, 9), read(0, 5, 6), read(1, 7, 12)], Verdict.LINEARIZABLE),
+        ([make_settled_write(1, 0, 9), read(0, 5, 6), read(0, 10, 12)], Verdict.LINEARIZABLE),
+        ([make_settled_write(1, 0, 9), write(2, 5, 6), read(1, 10, 12)], Verdict.LINEARIZABLE),
         # It was not there when it had been settled, and came later.
-        ([settled(1, 0, 9), read(0, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
-        ([settled(1, 0, 9), write(2, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
-        ([settled(1, 0, 9), settled(1, 0, 20), read(0, 10, 11), read(1, 12, 13)], Verdict.LINEARIZABLE),
+        ([make_settled_write(1, 0, 9), read(0, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
+        ([make_settled_write(1, 0, 9), write(2, 10, 11), read(1, 12, 13)], Verdict.NOT_LINEARIZABLE),
+        (
+            [make_settled_write(1, 0, 9), make_settled_write(1, 0, 20), read(0, 10, 11), read(1, 12, 13)],
+            Verdict.LINEARIZABLE,
+        ),
     ],
 )
-def test_a_settled_write_comes_in_time_or_never(history: list[Operation], verdict: Verdict) -> None:
+def test_settled_write_takes_effect_before_its_deadline_or_never(history: list[Operation], verdict: Verdict) -> None:
     assert check(history, REGISTER).verdict is verdict
 
 
@@ -294,10 +297,10 @@ def recorder(tmp_path):
 
 @pytest.fixture
 def key(recorder):
-    return Key("x", VersionedRegister((1, "a")), recorder)
+    return KeyHistory("x", VersionedRegister((1, "a")), recorder)
 
 
-def coming(answer):
+def make_call_returning(answer):
     async def call():
         if isinstance(answer, BaseException):
             raise answer
@@ -306,9 +309,9 @@ def coming(answer):
     return call
 
 
-async def test_an_answered_operation_is_in_the_history_with_its_index(key, recorder):
-    await key.run("c", "write", "b", coming(Answer(2, index=7, changed=True)))
-    await key.run("c", "read", None, coming(Answer((2, "b"), index=7)))
+async def test_completed_operation_is_recorded_with_its_log_index(key, recorder):
+    await key.run("c", "write", "b", make_call_returning(Completion(2, index=7, changed=True)))
+    await key.run("c", "read", None, make_call_returning(Completion((2, "b"), index=7)))
     key.judge()
     assert recorder.violations == []
     assert [op.result for op in key.operations] == [2, (2, "b")]
@@ -316,25 +319,25 @@ async def test_an_answered_operation_is_in_the_history_with_its_index(key, recor
     assert recorder.floor == 7
 
 
-async def test_a_failed_one_is_not_and_so_its_effect_is_a_violation(key, recorder):
-    await key.run("c", "write", "b", coming(Failed("no leader")))
+async def test_effect_of_a_failed_operation_is_a_violation(key, recorder):
+    await key.run("c", "write", "b", make_call_returning(DefiniteFailure("no leader")))
     assert key.operations == []
-    await key.run("c", "read", None, coming(Answer((2, "b"))))
+    await key.run("c", "read", None, make_call_returning(Completion((2, "b"))))
     key.judge()
     assert "not linearizable" in recorder.violations[0]
 
 
-async def test_an_unknown_one_may_have_its_effect_at_any_time(key, recorder):
-    await key.run("c", "write", "b", coming(Unknown("lost")))
-    await key.run("c", "read", None, coming(Unknown("lost")))
-    await key.run("c", "read", None, coming(Answer((1, "a"))))
+async def test_indeterminate_operation_may_take_effect_at_any_time(key, recorder):
+    await key.run("c", "write", "b", make_call_returning(Indeterminate("lost")))
+    await key.run("c", "read", None, make_call_returning(Indeterminate("lost")))
+    await key.run("c", "read", None, make_call_returning(Completion((1, "a"))))
     key.saw_last((2, "b"), "read")
     key.judge()
     assert recorder.violations == []
     assert key.unknown == 1
 
 
-async def test_a_cancelled_one_stays_unknown(key):
+async def test_cancelled_operation_is_indeterminate(key):
     async def hang():
         await asyncio.sleep(3600)
 
@@ -347,13 +350,13 @@ async def test_a_cancelled_one_stays_unknown(key):
     assert key.pending == 0
 
 
-async def test_an_error_that_nobody_expects_is_a_violation(key, recorder):
-    await key.run("c", "write", "b", coming(InvalidRequest(detail="?")))
+async def test_unexpected_error_is_a_violation(key, recorder):
+    await key.run("c", "write", "b", make_call_returning(InvalidRequest(detail="?")))
     assert "InvalidRequest" in recorder.violations[0]
 
 
-async def test_what_was_lost_is_seen_at_the_end(key, recorder):
-    await key.run("c", "write", "b", coming(Answer(2, index=7, changed=True)))
+async def test_final_read_detects_a_lost_write(key, recorder):
+    await key.run("c", "write", "b", make_call_returning(Completion(2, index=7, changed=True)))
     key.judge()
     assert recorder.violations == []
     key.saw_last((1, "a"), "read")
@@ -365,7 +368,7 @@ async def test_what_was_lost_is_seen_at_the_end(key, recorder):
 @pytest.mark.parametrize(
     ("index", "write", "wrong"), [(7, False, False), (6, False, True), (7, True, True), (8, True, False)]
 )
-def test_an_answer_names_no_index_of_the_past(recorder, index, write, wrong):
+def test_stale_log_index_in_a_response_is_a_violation(recorder, index, write, wrong):
     recorder.saw("somebody", 0, 7)
     recorder.saw("somebody else", recorder.floor, index, write=write)
     assert bool(recorder.violations) is wrong

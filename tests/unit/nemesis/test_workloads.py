@@ -5,9 +5,9 @@ import pytest
 
 from quiesce.records import RID, Record, encode_document
 from quiesce.records.record import RecordKind
-from tests.nemesis.faults.deck import FAULTS, steps
+from tests.nemesis.faults.schedule import FAULTS, steps
+from tests.nemesis.observations import VersionObservation, contradictions
 from tests.nemesis.recorder import Recorder
-from tests.nemesis.sightings import Sighting, contradictions
 from tests.nemesis.workloads.bank import BALANCE, Bank, Transfer
 
 A, B = RID(5, 0), RID(5, 1)
@@ -37,7 +37,7 @@ def done(bank, number, position=0):
     return record(RID(6, position), {"@class": "Transfer", **bank.transfers[number].document()})
 
 
-def test_what_a_bank_may_hold(bank):
+def test_bank_checker_accepts_valid_states(bank):
     at_first = [account(A, BALANCE), account(B, BALANCE)]
     first_done = [account(A, BALANCE - 100), account(B, BALANCE + 100), done(bank, 0)]
     both_done = [account(A, BALANCE - 70), account(B, BALANCE + 70), done(bank, 0), done(bank, 1, 1)]
@@ -68,20 +68,20 @@ def test_what_a_bank_may_hold(bank):
         (11, lambda bank: [record(RID(6, 9), {"@class": "Transfer", "number": 77})], "nobody asked for"),
     ],
 )
-def test_what_a_bank_may_not_hold(bank, index, what, says):
+def test_bank_checker_rejects_invalid_states(bank, index, what, says):
     bank.check("somebody", what(bank), index)
     assert says in bank.recorder.violations[0]
 
 
 def change(index, version, value="x"):
-    return Sighting(index, version, value, True, "writer")
+    return VersionObservation(index, version, value, True, "writer")
 
 
 def seen(index, version, value="x"):
-    return Sighting(index, version, value, False, "reader")
+    return VersionObservation(index, version, value, False, "reader")
 
 
-def test_what_fits_has_no_contradictions():
+def test_consistent_observations_have_no_contradictions():
     # Several writes may share a log entry, and with it the index.
     story = [seen(9, 4, "c"), change(5, 1, "a"), seen(5, 1, "a"), change(7, 2, "b"), change(7, 3, "c"), seen(7, 3, "c")]
     assert contradictions(story) == []
@@ -123,25 +123,25 @@ def test_contradictions(story):
     assert contradictions(story[::-1])
 
 
-def test_each_fault_comes_once_and_alone_before_any_comes_again():
+def test_each_fault_runs_alone_once_before_any_repeats():
     first = list(itertools.islice(steps(random.Random(3)), len(FAULTS)))
     assert sorted(name for step in first for name in step.faults) == sorted(FAULTS)
 
 
-def test_later_some_come_in_pairs_of_different_ones():
+def test_later_steps_combine_two_different_faults():
     many = list(itertools.islice(steps(random.Random(3)), 400))
     pairs = [step.faults for step in many if len(step.faults) == 2]
     assert 40 < len(pairs) < 200
     assert all(one != other for one, other in pairs)
 
 
-def test_one_new_node_at_a_time():
+def test_schedule_adds_one_node_at_a_time():
     many = [step.faults for step in itertools.islice(steps(random.Random(3)), 20_000)]
     assert not any(sum(name.startswith("replace") for name in faults) > 1 for faults in many)
     assert sum(faults[0].startswith("replace") and len(faults) == 2 for faults in many) > 100
 
 
-def test_a_seed_names_the_steps():
+def test_seed_determines_the_schedule():
     def drawn(seed):
         return list(itertools.islice(steps(random.Random(seed)), 100))
 
@@ -149,6 +149,6 @@ def test_a_seed_names_the_steps():
     assert drawn(5) != drawn(6)
 
 
-def test_only_those_that_were_named():
+def test_schedule_has_only_the_selected_faults():
     some = ["kill one", "partition"]
     assert {name for step in itertools.islice(steps(random.Random(1), some), 50) for name in step.faults} == set(some)

@@ -4,21 +4,26 @@ from pathlib import Path
 
 import pytest
 
-from nodes.config import KEYS, NodeConfig, node_config
-from nodes.data_directory import IDENTITY_FILE, DataDirectory, Identity, read_identity, write_identity
-from nodes.membership.addresses import initial_members, new_addresses, not_replicated, unknown_members
+from nodes.config import KEYS, NodeConfig, parse_node_config
+from nodes.data_directory import IDENTITY_FILE, DataDirectory, NodeIdentity, read_identity, write_identity
+from nodes.membership.addresses import (
+    find_new_addresses,
+    find_unknown_members,
+    find_unreplicated_addresses,
+    resolve_initial_members,
+)
 from quiesce.addresses import format_members, parse_members
-from quiesce.daemon.configuration import read_toml
 from quiesce.errors import DamagedStore, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
+from quiesce_core.daemon.configuration import read_toml
 from tests.paths import ROOT
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_id": "x"}
 
 
 def test_defaults():
-    config = node_config(MINIMAL)
+    config = parse_node_config(MINIMAL)
     assert config.listen == "127.0.0.1:7102"
     assert config.advertise == "b:2"
     assert config.members == {1: "a:1", 2: "b:2", 3: "c:3"}
@@ -60,27 +65,27 @@ def test_every_key_is_a_field_and_is_documented():
         ("drain_grace", "nan"),
     ],
 )
-def test_a_bad_value_is_refused_by_the_name_of_its_key(key, value):
+def test_invalid_value_error_names_its_key(key, value):
     with pytest.raises(InvalidConfiguration, match=key):
-        node_config({**MINIMAL, key: value})
+        parse_node_config({**MINIMAL, key: value})
 
 
-def test_addresses_to_join():
-    assert node_config(MINIMAL).join == ()
-    assert node_config({**MINIMAL, "join": "a:1,[::1]:2,a:1"}).join == ("a:1", "[::1]:2")
-    assert node_config({**MINIMAL, "join": ["a:1", "b:2"]}).join == ("a:1", "b:2")
+def test_join_addresses_are_parsed():
+    assert parse_node_config(MINIMAL).join == ()
+    assert parse_node_config({**MINIMAL, "join": "a:1,[::1]:2,a:1"}).join == ("a:1", "[::1]:2")
+    assert parse_node_config({**MINIMAL, "join": ["a:1", "b:2"]}).join == ("a:1", "b:2")
 
 
-def test_members_as_a_table_and_back():
+def test_members_table_round_trip():
     members = parse_members("members", {"2": "b:2", "1": "[::1]:1"})
     assert members == {1: "[::1]:1", 2: "b:2"}
     assert parse_members("members", format_members(members)) == members
 
 
-def test_a_file(tmp_path):
+def test_config_file_is_parsed(tmp_path):
     path = tmp_path / "node.toml"
     path.write_text('node_id = 2\ndata = "d"\n[members]\n1 = "a:1"\n2 = "b:2"\n')
-    assert node_config(read_toml(path, KEYS)).members == {1: "a:1", 2: "b:2"}
+    assert parse_node_config(read_toml(path, KEYS)).members == {1: "a:1", 2: "b:2"}
     path.write_text("nodeid = 2")
     with pytest.raises(InvalidConfiguration, match="no key `nodeid`"):
         read_toml(path, KEYS)
@@ -95,19 +100,19 @@ def test_identity_round_trip(tmp_path):
     assert read_identity(tmp_path) is None
     members = {1: "a:1", 2: "b:2"}
     for identity in (
-        Identity(2, "x", members),
-        Identity(2, "x", members, {1: "c:1", 2: "b:2"}),
-        Identity(2, "x", members, members, removed=True),
+        NodeIdentity(2, "x", members),
+        NodeIdentity(2, "x", members, {1: "c:1", 2: "b:2"}),
+        NodeIdentity(2, "x", members, members, removed=True),
     ):
         write_identity(tmp_path, identity)
         assert read_identity(tmp_path) == identity
 
 
-def test_an_identity_of_before_members_could_change(tmp_path):
+def test_identity_in_fixed_members_format_is_read(tmp_path):
     old = {"format": 1, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1", "2": "b:2"}}
     (tmp_path / IDENTITY_FILE).write_text(json.dumps(old))
     members = {1: "a:1", 2: "b:2"}
-    assert read_identity(tmp_path) == Identity(1, "x", members, members)
+    assert read_identity(tmp_path) == NodeIdentity(1, "x", members, members)
 
 
 @pytest.mark.parametrize(
@@ -123,14 +128,14 @@ def test_an_identity_of_before_members_could_change(tmp_path):
         json.dumps({"format": 2, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1"}}),
     ],
 )
-def test_a_damaged_identity_is_no_identity(tmp_path, content):
+def test_damaged_identity_is_refused(tmp_path, content):
     (tmp_path / IDENTITY_FILE).write_text(content)
     with pytest.raises(DamagedStore, match=r"identity\.json"):
         read_identity(tmp_path)
 
 
-def test_any_flipped_bit_of_an_identity_is_found(tmp_path):
-    write_identity(tmp_path, Identity(2, "x", {1: "a:1", 2: "b:2"}))
+def test_any_bit_flip_in_identity_is_detected(tmp_path):
+    write_identity(tmp_path, NodeIdentity(2, "x", {1: "a:1", 2: "b:2"}))
     path = tmp_path / IDENTITY_FILE
     sound = path.read_bytes()
     for bit in range(8 * len(sound)):
@@ -141,7 +146,7 @@ def test_any_flipped_bit_of_an_identity_is_found(tmp_path):
             read_identity(tmp_path)
 
 
-def test_a_directory_is_held_by_one(tmp_path):
+def test_directory_lock_is_exclusive(tmp_path):
     first, second = DataDirectory(tmp_path / "d"), DataDirectory(tmp_path / "d")
     first.lock()
     with pytest.raises(DirectoryInUse):
@@ -151,81 +156,84 @@ def test_a_directory_is_held_by_one(tmp_path):
     second.unlock()
 
 
-def test_a_bootstrap_that_died_begins_anew_and_foreign_files_stay(tmp_path):
+def test_interrupted_bootstrap_restarts_and_keeps_foreign_files(tmp_path):
     data = DataDirectory(tmp_path / "d")
     data.lock()
-    data.begin()
+    data.begin_initialization()
     data.raft.mkdir()
     (data.raft / "log").touch()
-    data.begin()
+    data.begin_initialization()
     assert not data.raft.exists()
-    data.finished()
+    data.finish_initialization()
     (data.path / "photo.jpg").touch()
     with pytest.raises(DirectoryNotEmpty):
-        data.begin()
+        data.begin_initialization()
     assert (data.path / "photo.jpg").exists()
 
 
-def test_a_checkpoint_counts_only_with_its_mark(tmp_path, monkeypatch):
+def test_checkpoint_requires_its_log_position(tmp_path, monkeypatch):
     data = DataDirectory(tmp_path)
-    assert data.checkpoint_epochs() == []
+    assert data.list_checkpoint_epochs() == []
     for name in ("9", "5", ".5.part"):
         (data.checkpoints / name).mkdir(parents=True)
-    assert data.checkpoint_epochs() == [5, 9]
-    assert data.checkpoint(9) is None
+    assert data.list_checkpoint_epochs() == [5, 9]
+    assert data.find_checkpoint(9) is None
     data.record_log_position(CheckpointPosition(epoch=9, index=40, term=2))
-    assert data.checkpoint(9) == (data.checkpoints / "9", CheckpointPosition(epoch=9, index=40, term=2))
-    assert data.checkpoint(5) is None
+    assert data.find_checkpoint(9) == (data.checkpoints / "9", CheckpointPosition(epoch=9, index=40, term=2))
+    assert data.find_checkpoint(5) is None
     with monkeypatch.context() as patch:
         # The machine was started again, and the checkpoint was never synced.
-        patch.setattr("nodes.data_directory._boot_id", lambda: "another")
-        assert data.checkpoint(9) is None
+        patch.setattr("nodes.data_directory._read_boot_id", lambda: "another")
+        assert data.find_checkpoint(9) is None
     sound = (tmp_path / "log_position").read_bytes()
     for at in range(len(sound)):
         (tmp_path / "log_position").write_bytes(sound[:at] + bytes((sound[at] ^ 1 << at % 8,)) + sound[at + 1 :])
-        assert data.checkpoint(9) is None
+        assert data.find_checkpoint(9) is None
     data.remove_checkpoint(9)
     data.remove_checkpoint(9)
-    assert data.checkpoint(9) is None
+    assert data.find_checkpoint(9) is None
 
 
 MEMBERS = {1: "a:1", 2: "b:2", 3: "c:3"}
-IDENTITY = Identity(2, "x", MEMBERS, MEMBERS)
+IDENTITY = NodeIdentity(2, "x", MEMBERS, MEMBERS)
 
 
-def held(**addresses: str) -> Membership:
+def build_membership(**addresses: str) -> Membership:
     nodes = [Membership.Node(node_id=int(name[1:]), address=address) for name, address in addresses.items()]
     return Membership(nodes=nodes)
 
 
-def test_before_anything_is_replicated_the_configuration_moves_the_founders() -> None:
-    assert initial_members(IDENTITY, {}) == MEMBERS
-    assert initial_members(IDENTITY, MEMBERS) == MEMBERS
+def test_config_changes_initial_addresses_before_replication() -> None:
+    assert resolve_initial_members(IDENTITY, {}) == MEMBERS
+    assert resolve_initial_members(IDENTITY, MEMBERS) == MEMBERS
     moved = {**MEMBERS, 3: "d:3"}
-    assert initial_members(IDENTITY, moved) == moved
+    assert resolve_initial_members(IDENTITY, moved) == moved
 
 
 @pytest.mark.parametrize("configured", [{1: "a:1", 2: "b:2"}, {1: "a:1", 2: "b:2", 4: "c:3"}])
-def test_but_makes_no_other_founders(configured: dict[int, str]) -> None:
+def test_config_cannot_change_initial_member_ids(configured: dict[int, str]) -> None:
     with pytest.raises(InvalidConfiguration, match="members"):
-        initial_members(IDENTITY, configured)
+        resolve_initial_members(IDENTITY, configured)
 
 
-def test_a_configuration_that_says_what_it_always_said_is_no_news() -> None:
-    replicated = held(n1="moved:1", n2="b:2", n4="d:4")
-    assert new_addresses(IDENTITY, MEMBERS, replicated) == {}
-    assert new_addresses(IDENTITY, {}, replicated) == {}
+def test_unchanged_config_has_no_new_addresses() -> None:
+    replicated = build_membership(n1="moved:1", n2="b:2", n4="d:4")
+    assert find_new_addresses(IDENTITY, MEMBERS, replicated) == {}
+    assert find_new_addresses(IDENTITY, {}, replicated) == {}
 
 
-def test_what_it_says_anew_of_members_is() -> None:
-    replicated = held(n1="a:1", n2="b:2", n4="d:4")
+def test_changed_config_has_new_addresses() -> None:
+    replicated = build_membership(n1="a:1", n2="b:2", n4="d:4")
     configured = {1: "a:1", 2: "new:2", 4: "d:4", 9: "i:9"}
-    assert new_addresses(IDENTITY, configured, replicated) == {2: "new:2"}
-    assert unknown_members(configured, replicated) == [9]
+    assert find_new_addresses(IDENTITY, configured, replicated) == {2: "new:2"}
+    assert find_unknown_members(configured, replicated) == [9]
 
 
-def test_news_end_when_the_address_changes_to_whatever_it_may_be_or_the_node_goes() -> None:
-    start, told = held(n1="a:1", n2="b:2", n3="c:3"), {1: "x:1", 2: "y:2", 3: "z:3"}
-    assert not_replicated(told, start, start) == told
-    assert not_replicated(told, start, held(n1="x:1", n2="other:2")) == {}
-    assert not_replicated(told, start, held(n1="a:1", n2="y:2", n3="c:3")) == {1: "x:1", 3: "z:3"}
+def test_new_address_is_dropped_after_any_change_or_removal() -> None:
+    start, told = build_membership(n1="a:1", n2="b:2", n3="c:3"), {1: "x:1", 2: "y:2", 3: "z:3"}
+    assert find_unreplicated_addresses(told, start, start) == told
+    assert find_unreplicated_addresses(told, start, build_membership(n1="x:1", n2="other:2")) == {}
+    assert find_unreplicated_addresses(told, start, build_membership(n1="a:1", n2="y:2", n3="c:3")) == {
+        1: "x:1",
+        3: "z:3",
+    }

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from nodes import levels
-from nodes.levels import next_level
-from nodes.service.requests import Proposals
+from nodes.levels import compute_next_level
+from nodes.service.requests import Proposer
 from nodes.store import metadata
 from nodes.store.metadata import STORE_FORMAT
 from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
@@ -17,7 +17,7 @@ from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from tests.paths import ROOT
 from tests.unit.nodes.state.entries import Replica, command, tick
 
-# The commands of version 0.1.0. Never add one: newer commands need a level in `levels._LEVELS`.
+# The commands of version 0.1.0. Never add one: newer commands need a level in `levels._COMMAND_LEVELS`.
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain",
     "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
@@ -42,8 +42,8 @@ FIRST_COMMANDS = {
     ],
 )
 def test_the_level_rises_to_what_all_members_support(present: int, supported: dict[int, int], expected: int) -> None:
-    assert next_level(ClusterLevel(level=present), [1, 2, 3], supported) == expected
-    assert next_level(ClusterLevel(level=present, held=True), [1, 2, 3], supported) == present
+    assert compute_next_level(ClusterLevel(level=present), [1, 2, 3], supported) == expected
+    assert compute_next_level(ClusterLevel(level=present, held=True), [1, 2, 3], supported) == present
 
 
 def raise_to(level: int) -> Command:
@@ -51,14 +51,14 @@ def raise_to(level: int) -> Command:
     return Command(raise_level=ClusterLevel(level=level, version=f"0.{level}.0"))
 
 
-def test_a_held_level_does_not_rise_whoever_was_faster(tmp_path: Path) -> None:
+def test_held_level_does_not_rise_in_either_order(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     assert replica.state.level == ClusterLevel(level=1)
-    replica.ok(raise_to(2))
-    replica.ok(command(hold_level=HoldLevelRequest(held=True)), raise_to(3))
+    replica.apply_ok(raise_to(2))
+    replica.apply_ok(command(hold_level=HoldLevelRequest(held=True)), raise_to(3))
     replica.reopen()
     assert replica.state.level == ClusterLevel(level=2, version="0.2.0", held=True)
-    replica.ok(command(hold_level=HoldLevelRequest(held=False)), raise_to(1))
+    replica.apply_ok(command(hold_level=HoldLevelRequest(held=False)), raise_to(1))
     assert replica.state.level == ClusterLevel(level=2, version="0.2.0")
 
 
@@ -66,9 +66,9 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newer, older = Replica(tmp_path / "newer", 1), Replica(tmp_path / "older", 2)
-    older.ok(tick(1))
-    newer.ok(raise_to(2))
-    newer.state.checkpoint(tmp_path / "copy")
+    older.apply_ok(tick(1))
+    newer.apply_ok(raise_to(2))
+    newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
     monkeypatch.setattr(levels, "LEVEL", 1)
     # An older version need not know the format of a newer store.
@@ -76,7 +76,7 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     with pytest.raises(NodeBelowLevel, match=r"up to 1, and the cluster has level 2.*Install version 0\.2\.0"):
         Replica(newer.directory, 1)
     with pytest.raises(NodeBelowLevel):
-        older.state.install(tmp_path / "copy")
+        older.state.install_checkpoint(tmp_path / "copy")
     assert older.state.applied == (1, 1)
     # The entry that raises the level stops an older node, too.
     monkeypatch.setattr(levels, "LEVEL", 1)
@@ -87,22 +87,22 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
 
 def test_version_0_1_0_refuses_the_store_after_the_level_has_risen(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(tick(1))
+    replica.apply_ok(tick(1))
     assert replica.state.store.engine.get("meta", b"format") == STORE_FORMAT
-    replica.ok(raise_to(2))
+    replica.apply_ok(raise_to(2))
     assert replica.state.store.engine.get("meta", b"format") != STORE_FORMAT
 
 
-class Log:
+class FakeConsensus:
     """The consensus of a leader."""
 
-    leads = True
+    is_leader = True
 
     def __init__(self) -> None:
         self.proposed: list[Command] = []
 
-    def check_takes(self) -> None:
-        if not self.leads:
+    def check_can_propose(self) -> None:
+        if not self.is_leader:
             raise NotLeader(node_id=4, leader_address="node-1:7101")
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
@@ -115,9 +115,9 @@ class Clock:
         return 1
 
 
-async def test_nothing_above_the_level_gets_into_the_log() -> None:
-    log, level = Log(), ClusterLevel(level=1)
-    proposals = Proposals(log, Clock(), lambda: level)  # type: ignore[arg-type]
+async def test_command_above_cluster_level_is_not_proposed() -> None:
+    log, level = FakeConsensus(), ClusterLevel(level=1)
+    proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
     with pytest.raises(LevelTooLow, match="has level 1, and this request needs level 2"):
         await proposals.propose(timeout_s=1, hold_level=HoldLevelRequest(held=True))
     with pytest.raises(LevelTooLow):
@@ -132,20 +132,20 @@ async def test_nothing_above_the_level_gets_into_the_log() -> None:
 
 def test_each_new_command_has_a_level() -> None:
     kinds = {field.name for field in Command.DESCRIPTOR.oneofs_by_name["command"].fields}
-    assert kinds - FIRST_COMMANDS - {"raise_level"} == set(levels._LEVELS)
-    assert max(levels._LEVELS.values()) <= levels.LEVEL
+    assert kinds - FIRST_COMMANDS - {"raise_level"} == set(levels._COMMAND_LEVELS)
+    assert max(levels._COMMAND_LEVELS.values()) <= levels.LEVEL
 
 
-def test_the_list_of_versions_begins_with_this_one() -> None:
+def test_version_list_starts_with_current_version() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     latest = re.search(r"^## (\S+) .*\n\nCluster level (\d+)\.$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert latest is not None
     assert latest.groups() == (version, str(levels.LEVEL))
 
 
-async def test_a_node_that_joins_names_the_leader_and_not_its_own_level() -> None:
-    log = Log()
-    log.leads = False
-    proposals = Proposals(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+async def test_joining_node_redirects_to_leader_before_level_check() -> None:
+    log = FakeConsensus()
+    log.is_leader = False
+    proposals = Proposer(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
     with pytest.raises(NotLeader):
         await proposals.propose(timeout_s=1, append_audit_entries={})

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce.addresses import client_address, internal_address, parse_address, parse_node_address
+from quiesce.addresses import parse_address, parse_node_address, to_client_address, to_internal_address
 from quiesce.errors import InvalidConfiguration
 
 
@@ -17,9 +17,9 @@ from quiesce.errors import InvalidConfiguration
         ("db1:60000@9000", "db1:60000@9000", "db1:60000", "db1:9000"),
     ],
 )
-def test_both_parts_of_an_address(text: str, parsed: str, clients: str, nodes: str) -> None:
+def test_address_has_client_and_internal_part(text: str, parsed: str, clients: str, nodes: str) -> None:
     assert parse_node_address("listen", text) == parsed
-    assert (client_address(parsed), internal_address(parsed)) == (clients, nodes)
+    assert (to_client_address(parsed), to_internal_address(parsed)) == (clients, nodes)
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_both_parts_of_an_address(text: str, parsed: str, clients: str, nodes: s
         ("@9000", "not host:port"),
     ],
 )
-def test_an_address_that_is_not_valid(text: str, said: str) -> None:
+def test_invalid_address_is_refused(text: str, said: str) -> None:
     with pytest.raises(InvalidConfiguration, match="listen: .*" + said):
         parse_node_address("listen", text)
 

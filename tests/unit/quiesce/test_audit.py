@@ -9,7 +9,7 @@ import pytest
 from quiesce import audit
 from quiesce.audit import NOT_RECORDED, REFUSED, AuditTrail
 from quiesce.errors import InvalidRequest, NoLeader
-from quiesce.limits import AUDIT_SOURCES, AUDIT_WAITING
+from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_SOURCES
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditEntry
 
 
@@ -18,22 +18,22 @@ def refusal(source: str = "10.0.0.1") -> AuditEntry:
 
 
 def everything(trail: AuditTrail) -> list[AuditEntry]:
-    return [entry for part in iter(trail.take, []) for entry in part]
+    return [entry for part in iter(trail.pop_batch, []) for entry in part]
 
 
 def test_equal_refusals_get_one_entry_per_minute() -> None:
     now = [0]
     trail, counts = AuditTrail(lambda: now[0]), []
     for now[0] in range(60_000, 241_000, 1_000):
-        trail.count(refusal())
-        counts += [entry.count for entry in trail.take()]
+        trail.count_refusal(refusal())
+        counts += [entry.count for entry in trail.pop_batch()]
     assert counts == [1, 60, 60, 60]
 
 
 def test_a_flood_from_many_sources_takes_bounded_space() -> None:
     trail = AuditTrail(lambda: 60_000)
     for number in range(10_000):
-        trail.count(refusal(f"10.0.{number // 250}.{number % 250}"))
+        trail.count_refusal(refusal(f"10.0.{number // 250}.{number % 250}"))
         if number % 100 == 0:
             taken = everything(trail)
             assert len(taken) <= 101
@@ -44,17 +44,17 @@ def test_a_flood_from_many_sources_takes_bounded_space() -> None:
 
 def test_entries_above_the_limit_are_counted() -> None:
     trail = AuditTrail(lambda: 60_000)
-    for _ in range(AUDIT_WAITING + 5):
+    for _ in range(AUDIT_PENDING_ENTRIES + 5):
         trail.add(AuditEntry(call="Databases/Create", result="OK", count=1))
     taken = everything(trail)
-    assert len(taken) == AUDIT_WAITING + 1
+    assert len(taken) == AUDIT_PENDING_ENTRIES + 1
     assert (taken[-1].result, taken[-1].count) == (NOT_RECORDED, 5)
     assert REFUSED not in {entry.result for entry in taken}
 
 
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "_PAUSE_S", 0)
-    monkeypatch.setattr(audit, "_REFUSED_S", 0)
+    monkeypatch.setattr(audit, "_MAX_REFUSED_S", 0)
     trail, sent, done = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:
@@ -80,7 +80,7 @@ async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch:
     assert (sent[4].entries[0].result, sent[4].entries[0].count) == (NOT_RECORDED, 1)
 
 
-async def test_a_daemon_that_stops_sends_what_is_left() -> None:
+async def test_pending_entries_are_flushed_on_shutdown() -> None:
     trail, sent, begun = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:
@@ -89,12 +89,12 @@ async def test_a_daemon_that_stops_sends_what_is_left() -> None:
             begun.set()
             await asyncio.Event().wait()
 
-    trail.count(refusal())
+    trail.count_refusal(refusal())
     running = asyncio.create_task(trail.run(send))
     await asyncio.sleep(0)
     # These are equal to the first one, so they would wait for the next minute.
-    trail.count(refusal())
-    trail.count(refusal())
+    trail.count_refusal(refusal())
+    trail.count_refusal(refusal())
     trail.add(AuditEntry(call="Databases/Drop", count=1))
     await asyncio.wait_for(begun.wait(), 5)
     running.cancel()

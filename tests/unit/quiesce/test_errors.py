@@ -15,11 +15,11 @@ from quiesce.errors import (
     StaleVersion,
     Unavailable,
     UnknownNode,
-    all_errors,
-    from_reason,
+    build_error_from_reason,
+    list_error_classes,
 )
 
-EVERY = pytest.mark.parametrize("error", all_errors(), ids=lambda error: error.__name__)
+EVERY = pytest.mark.parametrize("error", list_error_classes(), ids=lambda error: error.__name__)
 
 
 def field_names(error: type[QuiesceError]) -> list[str]:
@@ -27,7 +27,7 @@ def field_names(error: type[QuiesceError]) -> list[str]:
 
 
 def test_names_are_unique() -> None:
-    names = [error.__name__ for error in all_errors()]
+    names = [error.__name__ for error in list_error_classes()]
     assert len(names) == len(set(names))
 
 
@@ -51,9 +51,9 @@ def test_message_is_whole_sentences(error: type[QuiesceError]) -> None:
 
 
 @EVERY
-def test_arrives_as_it_was_sent(error: type[QuiesceError]) -> None:
+def test_error_round_trips_over_the_wire(error: type[QuiesceError]) -> None:
     sent = error(**{name: f"the {name}" for name in field_names(error)})
-    arrived = from_reason(sent.reason(), sent.fields)
+    arrived = build_error_from_reason(sent.reason(), sent.fields)
     assert type(arrived) is error
     assert arrived.fields == sent.fields
     assert str(arrived) == str(sent)
@@ -69,25 +69,25 @@ def test_a_missing_field_is_shown_and_does_not_hide_the_error() -> None:
     assert "at version unknown" in str(StaleVersion(rid="#9:1", expected=3))
 
 
-def test_a_reason_of_a_newer_server_keeps_its_words() -> None:
-    error = from_reason("MOON_IN_THE_WAY", {"phase": "full"})
+def test_unknown_reason_keeps_its_text() -> None:
+    error = build_error_from_reason("MOON_IN_THE_WAY", {"phase": "full"})
     assert type(error) is QuiesceError
     assert "MOON_IN_THE_WAY" in str(error)
     assert "full" in str(error)
 
 
-def test_only_what_did_not_happen_is_retryable() -> None:
-    retryable = {error.__name__ for error in all_errors() if error.retryable}
+def test_only_unapplied_errors_are_retryable() -> None:
+    retryable = {error.__name__ for error in list_error_classes() if error.retryable}
     assert Unavailable.__name__ in retryable
     assert not retryable & {"DeadlineExceeded", "OutcomeUnknown", "StaleVersion", "LeaseLost", "QuiesceError"}
 
 
-def test_every_error_is_in_the_table_that_people_read(project_root: Path) -> None:
+def test_every_error_is_documented(project_root: Path) -> None:
     table = (project_root / "docs" / "errors.md").read_text()
-    assert [error.__name__ for error in all_errors() if f"| `{error.__name__}` |" not in table] == []
+    assert [error.__name__ for error in list_error_classes() if f"| `{error.__name__}` |" not in table] == []
 
 
-def test_only_errors_about_a_node_stop_it() -> None:
-    about_nodes = {error.__name__ for error in all_errors() if error.scope is Scope.NODE}
+def test_only_node_scoped_errors_stop_node() -> None:
+    about_nodes = {error.__name__ for error in list_error_classes() if error.scope is Scope.NODE}
     assert {"DamagedStore", "DamagedLog", "DiskFailed", "DiskOutOfSpace"} <= about_nodes
     assert not about_nodes & {"InvalidRequest", "StaleVersion", "UnknownDatabase", "DuplicateKey"}

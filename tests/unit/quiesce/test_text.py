@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 
 from quiesce.text import (
     DAY_MS,
-    ago_text,
-    amount,
-    clock_text,
-    duration_text,
-    exact_duration_text,
-    milliseconds,
-    rfc3339,
-    size_bytes,
-    size_text,
-    time_text,
+    format_age,
+    format_amount,
+    format_duration,
+    format_exact_duration,
+    format_rfc3339,
+    format_size,
+    format_time,
+    format_time_of_day,
+    parse_duration_ms,
+    parse_size_bytes,
 )
 
 
@@ -40,35 +40,35 @@ from quiesce.text import (
     ],
 )
 def test_durations(text: str, value: int) -> None:
-    assert milliseconds(text) == value
+    assert parse_duration_ms(text) == value
 
 
 @pytest.mark.parametrize("text", ["", "10", "10x", "m", "-5s", "5sm", "1h 30", "nan", "1e3s", "٣s"])
 def test_a_text_that_is_not_a_duration_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="not a duration"):
-        milliseconds(text)
+        parse_duration_ms(text)
 
 
 def test_a_duration_outside_its_limits_is_refused() -> None:
-    assert [milliseconds(text, 1, 60_000) for text in ("1ms", "60s")] == [1, 60_000]
+    assert [parse_duration_ms(text, 1, 60_000) for text in ("1ms", "60s")] == [1, 60_000]
     for text in ("0ms", "61s"):
         with pytest.raises(ValueError, match="not between 1 ms and 1 min"):
-            milliseconds(text, 1, 60_000)
+            parse_duration_ms(text, 1, 60_000)
     with pytest.raises(ValueError, match="not between"):
-        milliseconds("9" * 400 + "d")
+        parse_duration_ms("9" * 400 + "d")
 
 
 @given(st.integers(0, 400 * DAY_MS))
-def test_an_exact_duration_can_be_typed_again(value_ms: int) -> None:
-    assert milliseconds(exact_duration_text(value_ms)) == value_ms
+def test_exact_duration_round_trips(value_ms: int) -> None:
+    assert parse_duration_ms(format_exact_duration(value_ms)) == value_ms
 
 
 def test_sizes() -> None:
     texts = ("800", "50M", "64MiB", "1.5k", "2 GB")
-    assert [size_bytes(text) for text in texts] == [800, 50_000_000, 64 << 20, 1500, 2_000_000_000]
+    assert [parse_size_bytes(text) for text in texts] == [800, 50_000_000, 64 << 20, 1500, 2_000_000_000]
     for text in ("5X", "", "-1", "9" * 400):
         with pytest.raises(ValueError, match=r"not a size|larger than any disk"):
-            size_bytes(text)
+            parse_size_bytes(text)
 
 
 @pytest.mark.parametrize(
@@ -86,21 +86,31 @@ def test_sizes() -> None:
     ],
 )
 def test_a_measured_duration_has_about_three_digits(seconds: float, text: str) -> None:
-    assert duration_text(seconds) == text
+    assert format_duration(seconds) == text
 
 
 def test_amounts() -> None:
-    assert [amount(79_505), amount(79_505, "records"), amount(1536, "bytes")] == ["79,505", "79,505 records", "1.5 KiB"]
+    assert [format_amount(79_505), format_amount(79_505, "records"), format_amount(1536, "bytes")] == [
+        "79,505",
+        "79,505 records",
+        "1.5 KiB",
+    ]
     units = ("records", "index entries", "classes", "indexes", "databases")
-    assert [amount(1, unit) for unit in units] == ["1 record", "1 index entry", "1 class", "1 index", "1 database"]
-    assert [size_text(size) for size in (0, 512, (1 << 20) - 1, 4_718_592, 5 << 50)] == [
+    assert [format_amount(1, unit) for unit in units] == [
+        "1 record",
+        "1 index entry",
+        "1 class",
+        "1 index",
+        "1 database",
+    ]
+    assert [format_size(size) for size in (0, 512, (1 << 20) - 1, 4_718_592, 5 << 50)] == [
         "0 B",
         "512 B",
         "1.0 MiB",
         "4.5 MiB",
         "5,120.0 TiB",
     ]
-    assert [ago_text(age) for age in (-5, 59_000, 7_513_000, 9 * DAY_MS)] == [
+    assert [format_age(age) for age in (-5, 59_000, 7_513_000, 9 * DAY_MS)] == [
         "0 s ago",
         "59 s ago",
         "2 h ago",
@@ -121,13 +131,13 @@ AT = 1_797_618_600_125
 
 
 def test_times_carry_their_offset(in_india: None) -> None:
-    assert time_text(AT) == "2026-12-19 00:00:00+05:30"
-    assert clock_text(AT) == "00:00:00.125+05:30"
-    assert time_text(AT, UTC) == "2026-12-18 18:30:00+00"
-    assert time_text(AT, ZoneInfo("Europe/Berlin")) == "2026-12-18 19:30:00+01"
-    assert rfc3339(AT) == "2026-12-18T18:30:00.125Z"
+    assert format_time(AT) == "2026-12-19 00:00:00+05:30"
+    assert format_time_of_day(AT) == "00:00:00.125+05:30"
+    assert format_time(AT, UTC) == "2026-12-18 18:30:00+00"
+    assert format_time(AT, ZoneInfo("Europe/Berlin")) == "2026-12-18 19:30:00+01"
+    assert format_rfc3339(AT) == "2026-12-18T18:30:00.125Z"
 
 
 def test_times_that_are_unknown_or_impossible() -> None:
-    assert (time_text(0), rfc3339(0)) == ("-", None)
-    assert (time_text(1 << 63), rfc3339(1 << 63)) == (f"{1 << 63} ms", None)
+    assert (format_time(0), format_rfc3339(0)) == ("-", None)
+    assert (format_time(1 << 63), format_rfc3339(1 << 63)) == (f"{1 << 63} ms", None)

@@ -10,20 +10,20 @@ from dataclasses import replace
 
 from coordinator.backup import effects as e
 from coordinator.backup import effects as h
-from coordinator.backup.machine import begin, resume, step, wake_at
+from coordinator.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
 from coordinator.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
-    Failure,
+    ClockReading,
+    JobFailure,
+    JobOutcome,
     JobTimeouts,
-    Moment,
     SnapshotPosition,
-    Verdict,
-    owns,
+    is_lease_of_job,
 )
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaStatus
-from coordinator.backup.transitions import HOLDING
+from coordinator.backup.transitions import LEASE_HOLDING_STEPS
 from quiesce import errors
 
 POLICY = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000, checkpoint_ms=5_000, publish_ms=9_000)
@@ -65,7 +65,7 @@ class World:
         # The probability of a failure depends on the seed.
         self.trouble = self.random.choice([0.0, 0.02, 0.1, 0.4])
         request = BackupRequest("job", "repo", node_id=self.random.choice([0, 0, 0, 1, 2]))
-        self.job, wanted = begin(request, POLICY, self.moment())
+        self.job, wanted = begin_job(request, POLICY, self.moment())
         # The job in the journal. It may be older than `job`, except before a manifest is published.
         self.recorded = self.job
         self.carry_out(wanted, None)
@@ -73,15 +73,18 @@ class World:
         for _ in range(self.random.choice([0, 0, 1, 2, 30])):
             self.later(self.random.randrange(20_000), self.die)
         if self.random.random() < 0.3:
-            self.later(self.random.randrange(60_000), lambda: self.tell(h.Cancel()))
+            self.later(self.random.randrange(60_000), lambda: self.tell(h.CancelRequested()))
         if self.random.random() < 0.1:
-            self.later(self.random.randrange(20_000), lambda: self.tell(h.JournalLost(Failure.of(errors.NoLeader()))))
+            self.later(
+                self.random.randrange(20_000),
+                lambda: self.tell(h.RecordingFailed(JobFailure.from_error(errors.NoLeader()))),
+            )
         if self.random.random() < 0.2:
             self.later(self.random.randrange(30_000), self.take_lease_away)
 
-    def moment(self) -> Moment:
+    def moment(self) -> ClockReading:
         # The wall clock jumps about; nothing may depend on it.
-        return Moment(self.now, 1_700_000_000_000 + self.now + self.random.randrange(-5_000, 5_000))
+        return ClockReading(self.now, 1_700_000_000_000 + self.now + self.random.randrange(-5_000, 5_000))
 
     def later(self, delay: int, action: Callable[[], None]) -> None:
         heapq.heappush(self.queue, (self.now + delay, next(self.order), action))
@@ -98,7 +101,7 @@ class World:
 
         def go_on() -> None:
             if generation == self.generation and self.recorded.running:
-                self.job, wanted = resume(self.recorded, self.moment())
+                self.job, wanted = resume_job(self.recorded, self.moment())
                 self.recorded = self.job
                 self.carry_out(wanted, None)
 
@@ -122,11 +125,11 @@ class World:
     def carry_out(self, wanted: list[e.BackupEffect], because: h.JobInput | None) -> None:
         for effect in wanted:
             if isinstance(effect, e.Abort):
-                self.aborted.add((self.generation, effect.ticket))
+                self.aborted.add((self.generation, effect.request_id))
                 continue
             by = self.generation, self.job.fence if effect.epoch == self.job.epoch else 0
-            assert (self.generation, effect.ticket) not in self.asked, "a ticket is used once"
-            self.asked[self.generation, effect.ticket] = effect
+            assert (self.generation, effect.request_id) not in self.asked, "a ticket is used once"
+            self.asked[self.generation, effect.request_id] = effect
             self.check(effect, because)
             self.later(self.delay(), lambda effect=effect, by=by: self.arrive(effect, *by))  # type: ignore[misc]
 
@@ -140,8 +143,8 @@ class World:
             self.released.add(effect.epoch)
             self.release_by_owner |= effect.epoch == 0
         if isinstance(effect, e.Publish):
-            assert isinstance(because, h.Renewed), "published without a renewal just before"
-            assert self.renewed.get(because.ticket) == effect.epoch, "published under another epoch"
+            assert isinstance(because, h.LeaseRenewed), "published without a renewal just before"
+            assert self.renewed.get(because.request_id) == effect.epoch, "published under another epoch"
             assert effect.draft == self.job.snapshot_id.encode()
             # It is recorded first: who takes over knows that it may have happened.
             self.recorded = self.job
@@ -153,15 +156,15 @@ class World:
 
     def arrive(self, effect: e.BackupEffect, generation: int, fence: int) -> None:
         """The effect reaches the world, unless it was aborted in time; its answer travels back, if there is anyone."""
-        if (generation, effect.ticket) in self.aborted and self.random.random() < 0.7:
+        if (generation, effect.request_id) in self.aborted and self.random.random() < 0.7:
             return
         refuse = self.random.random() < self.trouble / 2
         acted = self.answer(effect, generation, fence) if not refuse or self.random.random() < 0.5 else None
-        answer: h.Answer | None = acted
+        answer: h.EffectResponse | None = acted
         if refuse:
             # Some failures say that nothing was published, and are believed.
             reasons = REASONS if acted is None or not isinstance(effect, e.Publish) else REASONS[:2]
-            answer = h.EffectFailed(effect.ticket, Failure.of(self.random.choice(reasons)))
+            answer = h.EffectFailed(effect.request_id, JobFailure.from_error(self.random.choice(reasons)))
         if answer is None or self.random.random() < self.trouble / 8:
             return
         self.later(self.delay(), lambda: self.tell(answer, generation))
@@ -172,13 +175,13 @@ class World:
         held = self.held()
         return held is not None and held.epoch == epoch and (fence or epoch) == (self.fence or epoch)
 
-    def answer(self, effect: e.BackupEffect, generation: int, fence: int) -> h.Answer | None:  # noqa: C901
-        ticket = effect.ticket
-        lost = h.EffectFailed(ticket, Failure.of(errors.LeaseLost(epoch=effect.epoch)))
+    def answer(self, effect: e.BackupEffect, generation: int, fence: int) -> h.EffectResponse | None:  # noqa: C901
+        ticket = effect.request_id
+        lost = h.EffectFailed(ticket, JobFailure.from_error(errors.LeaseLost(epoch=effect.epoch)))
         match effect:
             case e.FindLease(job_id=job_id):
                 held = self.held()
-                ours = held if held is not None and owns(held.owner, job_id) else None
+                ours = held if held is not None and is_lease_of_job(held.owner, job_id) else None
                 fresh = f"fresh-{generation}-{ticket}"
                 if ours is None:
                     return h.LeaseFound(ticket, 0, 0, fresh)
@@ -189,40 +192,40 @@ class World:
                     return lost
                 self.lease = replace(held, owner=owner, expires_ms=self.now + ttl_ms)
                 self.fence = next(self.epochs)
-                return h.TakenOver(ticket, self.fence)
+                return h.LeaseTakenOver(ticket, self.fence)
             case e.Withdraw(snapshot_id=snapshot_id):
                 found = self.names.setdefault(snapshot_id, "withdrawn")
-                return h.Settled(ticket, found == "published", f"fresh-{generation}-{ticket}")
+                return h.PublicationSettled(ticket, found == "published", f"fresh-{generation}-{ticket}")
             case e.CheckRepository():
                 return h.RepositoryReady(ticket)
             case e.SurveyCluster():
                 down = self.random.random() < self.trouble / 2
                 passing = down and self.random.random() < 0.5
                 replicas = tuple(
-                    ReplicaStatus(n, healthy=not (down and n == 2), serving=True, passing=passing and n == 2)
+                    ReplicaStatus(n, healthy=not (down and n == 2), serving=True, transient=passing and n == 2)
                     for n in (1, 2, 3)
                 )
                 held = self.held()
-                if held is not None and owns(held.owner, "job"):
+                if held is not None and is_lease_of_job(held.owner, "job"):
                     replicas = tuple(
                         replace(one, serving=one.serving and (held.keep_serving or one.node_id != held.node_id))
                         for one in replicas
                     )
                     held = held if effect.epoch == 0 else None
-                return h.Surveyed(ticket, ClusterSurvey("c", self.leader, replicas, held), f"snapshot-{ticket}")
+                return h.ClusterSurveyed(ticket, ClusterSurvey("c", self.leader, replicas, held), f"snapshot-{ticket}")
             case e.TransferLeadership():
                 self.leader = self.random.choice([1, 2, 3])
-                return h.Transferred(ticket, self.leader)
+                return h.LeadershipTransferred(ticket, self.leader)
             case e.AcquireLease(node_id=node_id, owner=owner, reason=reason, ttl_ms=ttl_ms):
-                if (held := self.held()) is not None and not owns(held.owner, "job"):
-                    return h.EffectFailed(ticket, Failure.of(errors.LeaseInUse(owner="other")))
+                if (held := self.held()) is not None and not is_lease_of_job(held.owner, "job"):
+                    return h.EffectFailed(ticket, JobFailure.from_error(errors.LeaseInUse(owner="other")))
                 if held is not None and generation < self.generation:
                     return None
                 self.fence = 0
                 epoch, serving = next(self.epochs), effect.keep_serving
                 self.lease = CurrentLease(node_id, owner, reason, self.now + ttl_ms, epoch, keep_serving=serving)
                 self.granted.add(self.lease.epoch)
-                return h.Acquired(ticket, self.lease.epoch)
+                return h.LeaseAcquired(ticket, self.lease.epoch)
             case e.RenewLease(ttl_ms=ttl_ms):
                 held = self.held()
                 if held is None or not self.holds(effect.epoch, fence):
@@ -231,7 +234,7 @@ class World:
                 keep_serving = held.keep_serving or effect.keep_serving
                 self.lease = replace(held, expires_ms=self.now + ttl_ms, keep_serving=keep_serving)
                 self.renewed[ticket] = effect.epoch
-                return h.Renewed(ticket)
+                return h.LeaseRenewed(ticket)
             case e.MoveLease(node_id=node_id, ttl_ms=ttl_ms):
                 held = self.held()
                 if held is None or not self.holds(effect.epoch, fence):
@@ -239,7 +242,7 @@ class World:
                 assert generation == self.generation or not self.taken_over(), "one that was taken over from moves"
                 until, serving = self.now + ttl_ms, effect.keep_serving
                 self.lease = replace(held, node_id=node_id, expires_ms=until, keep_serving=serving)
-                return h.Moved(ticket, node_id)
+                return h.LeaseMoved(ticket, node_id)
             case e.ReleaseLease(owner=owner):
                 held = self.held()
                 if held is not None and held.epoch == effect.epoch and not self.holds(effect.epoch, fence):
@@ -249,36 +252,38 @@ class World:
                         "one that was taken over from gives back"
                     )
                     self.lease = None
-                return h.Released(ticket)
+                return h.LeaseReleased(ticket)
             case e.AwaitDrained():
                 held = self.held()
-                return h.Drained(ticket) if held is not None and not held.keep_serving else None
+                return h.ReplicaDrained(ticket) if held is not None and not held.keep_serving else None
             case e.ProposeCheckpoint():
                 return (
                     h.CheckpointProposed(ticket, SnapshotPosition(1, 2, 3)) if self.holds(effect.epoch, fence) else lost
                 )
             case e.AwaitCheckpoint():
-                return h.Checkpointed(ticket)
+                return h.CheckpointReady(ticket)
             case e.TakeSnapshot(snapshot_id=snapshot_id):
                 for _ in range(self.random.randrange(5)):
-                    self.later(self.random.randrange(4_000), lambda: self.tell(h.Progressed(ticket), generation))
-                taken = h.Taken(ticket, snapshot_id.encode(), content_id="c")
+                    self.later(
+                        self.random.randrange(4_000), lambda: self.tell(h.SnapshotProgressed(ticket), generation)
+                    )
+                taken = h.SnapshotUploaded(ticket, snapshot_id.encode(), content_id="c")
                 read_ms = self.random.randrange(8_000)
                 if self.random.random() < 0.8:
                     self.later(read_ms, lambda: self.tell(h.CheckpointRead(ticket), generation))
                 # The other replicas may take longer.
                 wait_ms = self.random.choice([0, 0, 2_000])
                 self.later(read_ms + wait_ms, lambda: self.tell(taken, generation))
-                return h.Progressed(ticket)
+                return h.SnapshotProgressed(ticket)
             case e.Publish(draft=draft):
                 held = self.held()
                 assert held is None or held.keep_serving or generation < self.generation, "drained while it publishes"
                 if self.names.setdefault(draft.decode(), "published") == "withdrawn":
                     return lost
                 assert list(self.names.values()).count("published") == 1, "published twice"
-                return h.Published(ticket)
+                return h.SnapshotPublished(ticket)
             case e.AwaitServing():
-                return h.Returned(ticket)
+                return h.ReplicaServing(ticket)
         raise AssertionError(effect)
 
     # --- what the job hears
@@ -295,9 +300,9 @@ class World:
         if generation is not None and generation != self.generation:
             return
         before = self.job
-        if isinstance(received, h.Acquired):
+        if isinstance(received, h.LeaseAcquired):
             self.told.add(received.epoch)
-        self.job, wanted = step(before, received, self.moment())
+        self.job, wanted = step_job(before, received, self.moment())
         self.carry_out(wanted, received)
         if self.random.random() < 0.7 or not self.job.running:
             self.recorded = self.job
@@ -308,22 +313,22 @@ class World:
         times = [event.at_ms for event in job.events]
         assert times == sorted(times), "history out of order"
         assert job.events[: len(before.events)] == before.events, "history was rewritten"
-        assert job.lease is None or job.step in HOLDING
+        assert job.lease is None or job.step in LEASE_HOLDING_STEPS
         assert job.lease is None or job.lease.epoch == job.epoch
         assert job.attempt <= POLICY.attempts
         assert before.running or job.step is BackupStep.DONE, "a job that ended came back"
-        if job.lease is not None and not job.keep_serving and job.step in HOLDING:
+        if job.lease is not None and not job.keep_serving and job.step in LEASE_HOLDING_STEPS:
             # A tick may be late, and what it asks for takes its time.
             assert self.now - job.progress_at <= POLICY.lease_ms + 1_000, "kept drained for a job that does not get on"
         if not job.running:
             assert job.verdict is not None
-            assert (job.failure is None) == (job.verdict is Verdict.SUCCEEDED)
-            assert job.verdict is not Verdict.SUCCEEDED or self.published == 1
+            assert (job.failure is None) == (job.verdict is JobOutcome.SUCCEEDED)
+            assert job.verdict is not JobOutcome.SUCCEEDED or self.published == 1
 
     def run(self) -> None:
         give_up = self.now + 600_000
         while self.queue or self.job.running:
-            wake = wake_at(self.job) if self.job.running else None
+            wake = compute_wake_ms(self.job) if self.job.running else None
             if self.queue and (wake is None or self.queue[0][0] <= wake):
                 at, _, action = heapq.heappop(self.queue)
                 self.now = max(self.now, at)
@@ -336,7 +341,7 @@ class World:
             assert self.now < give_up, "the job does not end"
         uncertain = any("it is unknown whether" in event.text for event in self.job.events)
         if self.published and not uncertain:
-            assert self.job.verdict is Verdict.SUCCEEDED, "a snapshot is there of a job that has not made it"
+            assert self.job.verdict is JobOutcome.SUCCEEDED, "a snapshot is there of a job that has not made it"
         if self.interrupted:
             # A lease of a dead coordinator expires by itself.
             return

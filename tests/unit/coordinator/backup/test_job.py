@@ -9,26 +9,26 @@ import pytest
 
 from coordinator.backup import effects as e
 from coordinator.backup import effects as h
-from coordinator.backup.machine import begin, resume, step, wake_at
+from coordinator.backup.machine import begin_job, compute_wake_ms, resume_job, step_job
 from coordinator.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
     ClientImpact,
-    Failure,
+    ClockReading,
+    JobFailure,
     JobTimeouts,
-    Moment,
     SnapshotPosition,
 )
 from coordinator.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,
     CurrentLease,
-    Drain,
+    DrainMode,
     ReplicaCriteria,
     ReplicaStatus,
-    candidates,
-    choose,
+    choose_replica,
+    rank_candidates,
 )
 from quiesce import errors
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError, UnknownNode
@@ -73,11 +73,11 @@ def cluster(**changes: dict[str, object]) -> ClusterSurvey:
         (cluster(n2={"nobackup": True}), {"node_id": 2}, 2),
     ],
 )
-def test_chooses(survey: ClusterSurvey, arguments: dict[str, object], chosen: int) -> None:
-    choice = choose(survey, ReplicaCriteria(**arguments))  # type: ignore[arg-type]
+def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object], chosen: int) -> None:
+    choice = choose_replica(survey, ReplicaCriteria(**arguments))  # type: ignore[arg-type]
     assert choice.node_id == chosen
     assert choice.eligible
-    assert choice.leads == (chosen == survey.leader_id)
+    assert choice.is_leader == (chosen == survey.leader_id)
 
 
 @pytest.mark.parametrize(
@@ -109,27 +109,29 @@ def test_chooses(survey: ClusterSurvey, arguments: dict[str, object], chosen: in
         (replace(cluster(), lease=CurrentLease(2, "backup x", "snapshot y", 0, 7)), {}, LeaseInUse, "backup x"),
     ],
 )
-def test_refuses(survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str) -> None:
+def test_choice_fails_without_eligible_replica(
+    survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str
+) -> None:
     with pytest.raises(error, match=said):
-        choose(survey, ReplicaCriteria(drain=Drain.ALWAYS, **arguments))  # type: ignore[arg-type]
+        choose_replica(survey, ReplicaCriteria(drain=DrainMode.ALWAYS, **arguments))  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("drain", "drained"), [(Drain.AUTO, False), (Drain.ALWAYS, True)])
+@pytest.mark.parametrize(("drain", "drained"), [(DrainMode.AUTO, False), (DrainMode.ALWAYS, True)])
 @pytest.mark.parametrize("patient", [False, True])
-def test_only_always_drains_if_the_level_allows_no_soft_drain(drain: Drain, drained: bool, patient: bool) -> None:
+def test_only_always_drains_if_the_level_allows_no_soft_drain(drain: DrainMode, drained: bool, patient: bool) -> None:
     survey = replace(cluster(), allows_soft_drain=False)
-    assert choose(survey, ReplicaCriteria(drain=drain, patient=patient)).drain == drained
+    assert choose_replica(survey, ReplicaCriteria(drain=drain, wait_for_spare=patient)).drain == drained
 
 
 def test_refusal_of_a_second_backup_names_the_job_and_no_node() -> None:
     assert LeaseInUse(node_id=None, job_id="j1").message().startswith("Backup j1 is running.")
 
 
-def test_says_why() -> None:
+def test_choice_explains_reason() -> None:
     survey = cluster(n2={"backup_priority": 3, "match_index": 8_000}, n3={"nobackup": True})
-    found = candidates(survey, ReplicaCriteria(last_used=2, failed=frozenset({2})))
+    found = rank_candidates(survey, ReplicaCriteria(last_used=2, failed=frozenset({2})))
     behind = "does not lead, its last backup failed, backup_priority 3, 2,000 log entries behind, was the last one used"
-    assert [(one.node_id, one.eligible, one.leads, one.why) for one in found] == [
+    assert [(one.node_id, one.eligible, one.is_leader, one.reason) for one in found] == [
         (2, True, False, behind),
         (1, True, True, "leads; another node would become the leader first"),
         (3, False, False, "has `nobackup` in its configuration"),
@@ -154,31 +156,33 @@ ONE = ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True),))
         # It failed, and may have been restarted since.
         (ONE, ReplicaCriteria(tried=frozenset({1})), 1, "node 1 has failed in this backup"),
         (cluster(n3={"healthy": False}), ReplicaCriteria(tried=frozenset({2})), 1, "node 3"),
-        (cluster(), ReplicaCriteria(drain=Drain.NEVER), 2, "the request does not allow draining"),
+        (cluster(), ReplicaCriteria(drain=DrainMode.NEVER), 2, "the request does not allow draining"),
     ],
 )
 def test_a_replica_keeps_serving_if_none_can_be_drained(
     survey: ClusterSurvey, criteria: ReplicaCriteria, taken: int, why: str
 ) -> None:
-    choice = choose(survey, criteria)
+    choice = choose_replica(survey, criteria)
     assert (choice.node_id, choice.drain) == (taken, False)
-    assert why in choice.drain_why
+    assert why in choice.drain_reason
 
 
 def test_a_healthy_cluster_drains_the_replica() -> None:
-    choice = choose(cluster(), ReplicaCriteria())
-    assert (choice.drain, choice.drain_why) == (True, "the other replicas serve")
+    choice = choose_replica(cluster(), ReplicaCriteria())
+    assert (choice.drain, choice.drain_reason) == (True, "the other replicas serve")
 
 
-def test_no_way_is_left_if_no_replica_that_may_be_taken_serves() -> None:
+def test_choice_fails_if_no_eligible_replica_serves() -> None:
     with pytest.raises(ClusterDegraded, match="node 1 has `nobackup`"):
-        choose(ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True, nobackup=True),)), ReplicaCriteria())
+        choose_replica(
+            ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True, nobackup=True),)), ReplicaCriteria()
+        )
     with pytest.raises(ClusterDegraded, match="node 3 does not answer"):
-        choose(cluster(n3={"healthy": False, "detail": "does not answer"}), ReplicaCriteria(node_id=3))
+        choose_replica(cluster(n3={"healthy": False, "detail": "does not answer"}), ReplicaCriteria(node_id=3))
 
 
 LOG_POSITION = SnapshotPosition(1, 2, 3)
-LOST = Failure.of(errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset"))
+LOST = JobFailure.from_error(errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset"))
 POLICY = JobTimeouts(move_ms=5_000, lease_ms=30_000)
 
 
@@ -190,39 +194,41 @@ def survey(*, down: tuple[int, ...] = (), leader: int = 1, out: int = 2) -> Clus
 
 
 def at_snapshot(request: BackupRequest) -> BackupJob:
-    job, _ = begin(request, POLICY, Moment(0, 0))
-    job, _ = step(job, h.RepositoryReady(job.ticket), Moment(1, 1))
-    job, _ = step(job, h.Surveyed(job.ticket, survey(out=0), "snapshot"), Moment(1, 1))
-    job, _ = step(job, h.Acquired(job.ticket, 10), Moment(1, 1))
-    job, _ = step(job, h.Drained(job.ticket), Moment(1, 1))
-    job, _ = step(job, h.CheckpointProposed(job.ticket, LOG_POSITION), Moment(1, 1))
-    job, _ = step(job, h.Checkpointed(job.ticket), Moment(1, 1))
+    job, _ = begin_job(request, POLICY, ClockReading(0, 0))
+    job, _ = step_job(job, h.RepositoryReady(job.ticket), ClockReading(1, 1))
+    job, _ = step_job(job, h.ClusterSurveyed(job.ticket, survey(out=0), "snapshot"), ClockReading(1, 1))
+    job, _ = step_job(job, h.LeaseAcquired(job.ticket, 10), ClockReading(1, 1))
+    job, _ = step_job(job, h.ReplicaDrained(job.ticket), ClockReading(1, 1))
+    job, _ = step_job(job, h.CheckpointProposed(job.ticket, LOG_POSITION), ClockReading(1, 1))
+    job, _ = step_job(job, h.CheckpointReady(job.ticket), ClockReading(1, 1))
     assert (job.step, job.node_id) == (BackupStep.SNAPSHOT, 2)
     return job
 
 
-def failed(job: BackupJob, failure: Failure = LOST, at: int = 2) -> tuple[BackupJob, list[e.BackupEffect]]:
-    return step(job, h.EffectFailed(job.ticket, failure), Moment(at, at))
+def fail_step(job: BackupJob, failure: JobFailure = LOST, at: int = 2) -> tuple[BackupJob, list[e.BackupEffect]]:
+    return step_job(job, h.EffectFailed(job.ticket, failure), ClockReading(at, at))
 
 
-def test_it_waits_for_the_one_that_failed_to_be_back_and_renews_meanwhile() -> None:
-    job, wanted = failed(at_snapshot(BackupRequest("job", "r")))
+def test_move_waits_for_failed_replica_and_renews_lease() -> None:
+    job, wanted = fail_step(at_snapshot(BackupRequest("job", "r")))
     assert [type(one) for one in wanted] == [e.Abort, e.SurveyCluster]
     assert wanted[-1].epoch == 10
-    job, [look] = step(job, h.Surveyed(job.ticket, survey(down=(2,)), ""), Moment(100, 100))
+    job, [look] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(100, 100))
     assert isinstance(look, e.SurveyCluster)
     assert look.pause_ms
     # The leader looks for itself, and may not have heard of it yet.
-    job, [move] = step(job, h.Surveyed(job.ticket, survey(), ""), Moment(1_200, 1_200))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(1_200, 1_200))
     assert isinstance(move, e.MoveLease)
     assert (move.node_id, move.epoch, move.ttl_ms) == (3, 10, 30_000)
-    job, wanted = failed(job, Failure.of(errors.ClusterDegraded(detail="node 2 does not answer")), at=1_300)
+    job, wanted = fail_step(
+        job, JobFailure.from_error(errors.ClusterDegraded(detail="node 2 does not answer")), at=1_300
+    )
     assert isinstance(wanted[-1], e.SurveyCluster)
-    job, [move] = step(job, h.Surveyed(job.ticket, survey(), ""), Moment(2_400, 2_400))
-    job, [drained] = step(job, h.Moved(job.ticket, 3), Moment(2_500, 2_500))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(2_400, 2_400))
+    job, [drained] = step_job(job, h.LeaseMoved(job.ticket, 3), ClockReading(2_500, 2_500))
     assert isinstance(drained, e.AwaitDrained)
     assert drained.node_id == 3
-    job, [checkpoint] = step(job, h.Drained(job.ticket), Moment(2_600, 2_600))
+    job, [checkpoint] = step_job(job, h.ReplicaDrained(job.ticket), ClockReading(2_600, 2_600))
     assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, 3, LOG_POSITION.index)
     assert (job.attempt, job.tried, job.log_position) == (2, {2}, LOG_POSITION)
 
@@ -230,75 +236,77 @@ def test_it_waits_for_the_one_that_failed_to_be_back_and_renews_meanwhile() -> N
 @pytest.mark.parametrize(
     "seen", [survey(leader=3), survey(leader=3, down=(1,)), None], ids=["only the leader is left", "degraded", "late"]
 )
-def test_else_it_gives_the_lease_back_and_begins_anew(seen: ClusterSurvey | None) -> None:
-    job, _ = failed(at_snapshot(BackupRequest("job", "r", failed=frozenset())))
+def test_failed_move_releases_lease_and_starts_new_attempt(seen: ClusterSurvey | None) -> None:
+    job, _ = fail_step(at_snapshot(BackupRequest("job", "r", failed=frozenset())))
     job = msgspec.structs.replace(job, tried=job.tried | {1})
     at = 2
     while job.step is BackupStep.MOVE:
         at += 1_000
-        job, wanted = step(job, h.Surveyed(job.ticket, seen, "") if seen else h.TimePassed(), Moment(at, at))
+        job, wanted = step_job(
+            job, h.ClusterSurveyed(job.ticket, seen, "") if seen else h.TimePassed(), ClockReading(at, at)
+        )
         if job.step is BackupStep.MOVE:
-            job, wanted = step(job, h.TimePassed(), Moment(at, at))
+            job, wanted = step_job(job, h.TimePassed(), ClockReading(at, at))
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
-    job, [look] = step(job, h.Released(job.ticket), Moment(at, at))
+    job, [look] = step_job(job, h.LeaseReleased(job.ticket), ClockReading(at, at))
     assert isinstance(look, e.SurveyCluster)
     assert (job.step, job.attempt, job.epoch, job.log_position) == (BackupStep.CHOOSE, 2, 0, None)
 
 
-def test_a_lease_that_ends_meanwhile_is_no_end_of_the_backup() -> None:
-    job, _ = failed(at_snapshot(BackupRequest("job", "r")))
-    job, _ = step(job, h.Surveyed(job.ticket, survey(), ""), Moment(3, 3))
-    job, wanted = failed(job, Failure.of(errors.LeaseLost(epoch=10)), at=4)
+def test_lease_expiry_during_move_does_not_end_backup() -> None:
+    job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
+    job, _ = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(3, 3))
+    job, wanted = fail_step(job, JobFailure.from_error(errors.LeaseLost(epoch=10)), at=4)
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
-    job, _ = failed(at_snapshot(BackupRequest("job", "r")))
+    job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
     assert job.lease is not None
-    until = job.lease.until
-    job, wanted = step(msgspec.structs.replace(job, deadline=until), h.TimePassed(), Moment(until, until))
+    until = job.lease.expires_at
+    job, wanted = step_job(msgspec.structs.replace(job, deadline=until), h.TimePassed(), ClockReading(until, until))
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
 
 
-def test_a_coordinator_that_stood_still_asks_first_whose_the_lease_is() -> None:
+def test_suspended_coordinator_checks_lease_owner_first() -> None:
     job = at_snapshot(BackupRequest("job", "r"))
     waited_for = job.ticket
-    job, wanted = step(job, h.TimePassed(), Moment(600_000, 600_000))
+    job, wanted = step_job(job, h.TimePassed(), ClockReading(600_000, 600_000))
     assert (job.step, job.left_at, job.resumed, job.failure) == (BackupStep.RESUME, BackupStep.SNAPSHOT, 1, None)
     assert e.Abort(waited_for, 10) in wanted
     assert isinstance(wanted[-1], e.FindLease)
     # The lease has ended: the job starts again.
-    job, _ = step(job, h.LeaseFound(job.ticket, 0, 0, "fresh"), Moment(600_001, 600_001))
+    job, _ = step_job(job, h.LeaseFound(job.ticket, 0, 0, "fresh"), ClockReading(600_001, 600_001))
     assert (job.step, job.attempt) == (BackupStep.CHOOSE, 2)
 
 
-def test_one_that_was_named_and_one_without_a_mark_do_not_move() -> None:
-    job, wanted = failed(at_snapshot(BackupRequest("job", "r", node_id=2)))
+def test_lease_does_not_move_for_requested_node_or_without_log_position() -> None:
+    job, wanted = fail_step(at_snapshot(BackupRequest("job", "r", node_id=2)))
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
     job = msgspec.structs.replace(at_snapshot(BackupRequest("job", "r")), log_position=None, step=BackupStep.DRAIN)
-    job, wanted = failed(job)
+    job, wanted = fail_step(job)
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
 
 
 @pytest.mark.parametrize("holder", [2, 3])
-def test_who_goes_on_for_a_coordinator_that_died_in_it_takes_the_lease_where_it_is(holder: int) -> None:
-    left, _ = failed(at_snapshot(BackupRequest("job", "r")))
-    job, _ = resume(left, Moment(5_000, 5_000))
-    job, _ = step(job, h.LeaseFound(job.ticket, 10, holder, "fresh"), Moment(5_001, 5_001))
-    job, [checkpoint] = step(job, h.TakenOver(job.ticket, 77), Moment(5_002, 5_002))
+def test_takeover_during_move_uses_current_lease_node(holder: int) -> None:
+    left, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
+    job, _ = resume_job(left, ClockReading(5_000, 5_000))
+    job, _ = step_job(job, h.LeaseFound(job.ticket, 10, holder, "fresh"), ClockReading(5_001, 5_001))
+    job, [checkpoint] = step_job(job, h.LeaseTakenOver(job.ticket, 77), ClockReading(5_002, 5_002))
     assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, holder, LOG_POSITION.index)
     # Where that is the one that failed, it moves now.
     if holder == 2:
-        job, wanted = failed(job, at=5_003)
+        job, wanted = fail_step(job, at=5_003)
         assert isinstance(wanted[-1], e.SurveyCluster)
         assert job.step is BackupStep.MOVE
 
 
-def test_a_serving_replica_goes_on_if_the_cluster_stays_degraded() -> None:
-    job, _ = failed(at_snapshot(BackupRequest("job", "r")))
-    job, [look] = step(job, h.Surveyed(job.ticket, survey(down=(2,)), ""), Moment(2_000, 2_000))
+def test_serving_replica_continues_if_cluster_stays_degraded() -> None:
+    job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
+    job, [look] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(2_000, 2_000))
     assert isinstance(look, e.SurveyCluster), "the replica that failed may be back soon"
-    job, [move] = step(job, h.Surveyed(job.ticket, survey(down=(2,)), ""), Moment(3_000, 3_000))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(3_000, 3_000))
     assert isinstance(move, e.MoveLease)
     assert (move.node_id, move.keep_serving) == (3, True)
-    job, [checkpoint] = step(job, h.Moved(job.ticket, 3), Moment(3_100, 3_100))
+    job, [checkpoint] = step_job(job, h.LeaseMoved(job.ticket, 3), ClockReading(3_100, 3_100))
     assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, 3, LOG_POSITION.index)
     assert (job.drains, "node 2 is away" in job.drain_why) == (False, True)
 
@@ -306,13 +314,13 @@ def test_a_serving_replica_goes_on_if_the_cluster_stays_degraded() -> None:
 def test_a_replica_is_not_kept_drained_for_a_backup_that_makes_no_progress() -> None:
     job = at_snapshot(BackupRequest("job", "r"))
     for at in (10_000, 20_000):
-        job, [renewal] = step(job, h.TimePassed(), Moment(at + 1, at + 1))
+        job, [renewal] = step_job(job, h.TimePassed(), ClockReading(at + 1, at + 1))
         assert isinstance(renewal, e.RenewLease)
         assert not renewal.keep_serving
-        job, _ = step(job, h.Renewed(renewal.ticket), Moment(at + 2, at + 2))
-        job, _ = step(job, h.Paced(job.ticket, ClientImpact()), Moment(at + 3, at + 3))
-    assert wake_at(job) == 30_001
-    job, [renewal] = step(job, h.TimePassed(), Moment(30_001, 30_001))
+        job, _ = step_job(job, h.LeaseRenewed(renewal.request_id), ClockReading(at + 2, at + 2))
+        job, _ = step_job(job, h.ImpactReported(job.ticket, ClientImpact()), ClockReading(at + 3, at + 3))
+    assert compute_wake_ms(job) == 30_001
+    job, [renewal] = step_job(job, h.TimePassed(), ClockReading(30_001, 30_001))
     assert isinstance(renewal, e.RenewLease)
     assert renewal.keep_serving
     assert job.step is BackupStep.SNAPSHOT, "it may still get on"

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from coordinator.backup import machine, transitions
-from coordinator.backup.model import BackupStep, Failure, Verdict, owner_of
-from coordinator.backup.transitions import Turn
+from coordinator.backup.model import BackupStep, JobFailure, JobOutcome, build_lease_owner
+from coordinator.backup.transitions import Transition
 from tests.sampling import EXHAUSTIVE
 from tests.unit.coordinator.backup.job_world import World
 
@@ -28,14 +28,14 @@ def outcomes(seeds: range) -> Iterator[World]:
 
 
 def test_every_order_of_events_keeps_the_invariants() -> None:
-    verdicts: dict[Verdict, int] = dict.fromkeys(Verdict, 0)
+    verdicts: dict[JobOutcome, int] = dict.fromkeys(JobOutcome, 0)
     elsewhere = late = survived = settled = moved = 0
     for world in outcomes(SEEDS):
         assert world.job.verdict is not None
         verdicts[world.job.verdict] += 1
-        elsewhere += world.job.verdict is Verdict.SUCCEEDED and world.job.attempt > 1
+        elsewhere += world.job.verdict is JobOutcome.SUCCEEDED and world.job.attempt > 1
         late += bool(world.granted - {world.job.epoch})
-        survived += world.deaths > 0 and world.job.verdict is Verdict.SUCCEEDED
+        survived += world.deaths > 0 and world.job.verdict is JobOutcome.SUCCEEDED
         settled += any(event.step == BackupStep.SETTLE for event in world.job.events)
         moved += any("continues at the same log position" in event.text for event in world.job.events)
     # The disorder must reach every way a job can end, or it proves nothing.
@@ -47,32 +47,32 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
     assert moved > 12
 
 
-def _publish_without_fence(turn: Turn, text: str) -> None:
-    turn.note(text)
-    turn.publish()
+def _publish_without_fence(turn: Transition, text: str) -> None:
+    turn.add_event(text)
+    turn.publish_snapshot()
 
 
-def _fail_without_release(turn: Turn, verdict: Verdict, failure: Failure | None) -> None:
-    turn.set(verdict=verdict, failure=failure)
-    turn.done("")
+def _fail_without_release(turn: Transition, verdict: JobOutcome, failure: JobFailure | None) -> None:
+    turn.update_job(verdict=verdict, failure=failure)
+    turn.finish_job("")
 
 
-def _never_give_up(turn: Turn) -> None:
-    turn.extend(1_000)
+def _never_give_up(turn: Transition) -> None:
+    turn.extend_deadline(1_000)
 
 
-def _forget_stray(turn: Turn, epoch: int) -> None:
+def _forget_stray(turn: Transition, epoch: int) -> None:
     del turn, epoch
 
 
 @pytest.mark.parametrize(
     ("where", "name", "bug"),
     [
-        (Turn, "fence", _publish_without_fence),
+        (Transition, "fence", _publish_without_fence),
         (machine, "end", _fail_without_release),
         (machine, "_late", _never_give_up),
-        (Turn, "release_stray", _forget_stray),
-        (machine, "_lease_lost", lambda turn: turn.set(lease=None)),
+        (Transition, "release_stray", _forget_stray),
+        (machine, "_lease_lost", lambda turn: turn.update_job(lease=None)),
         (transitions, "_settles", lambda turn, failure: False),
         (transitions, "_decided", lambda turn: False),
         (machine, "_keeps_drained", lambda job: False),
@@ -85,5 +85,5 @@ def test_a_planted_bug_is_found(where: object, name: str, bug: object, monkeypat
             pass
 
 
-def test_owner_names_the_job() -> None:
-    assert owner_of("a") != owner_of("b")
+def test_lease_owner_names_job() -> None:
+    assert build_lease_owner("a") != build_lease_owner("b")

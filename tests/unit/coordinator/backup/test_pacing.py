@@ -16,39 +16,39 @@ from msgspec.structs import replace
 from coordinator.backup import effects as h
 from coordinator.backup import pacing
 from coordinator.backup.jobs import JOBS
-from coordinator.backup.machine import begin, step
+from coordinator.backup.machine import begin_job, step_job
 from coordinator.backup.model import (
     BackupRequest,
     BackupStep,
     CallLatency,
     ClientImpact,
     ClientLatency,
-    Moment,
-    job_message,
+    ClockReading,
+    job_to_message,
 )
 from coordinator.backup.pacing import (
-    ENOUGH,
-    FLOOR,
-    MAX,
-    MAX_QUIET,
-    MIN,
-    PATIENCE_S,
-    START,
+    ENOUGH_CALLS,
+    INITIAL_RATE,
+    MAX_IDLE_RATE,
+    MAX_RATE,
+    MAX_WINDOW_S,
+    MIN_CALLS,
+    MIN_RATE,
     TIMELINE_POINTS,
-    Evidence,
+    ImpactTracker,
     LatencyMonitor,
     LatencySample,
-    Pace,
+    LatencyTimeline,
+    LatencyWindow,
     Pacer,
-    Tally,
-    Timeline,
+    RateController,
 )
 from quiesce import errors
 from quiesce.limits import MEBIBYTE
-from quiesce.repository import open_repository
-from quiesce.rpc.measurements import Latencies
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
+from quiesce_core.repository import open_repository
+from quiesce_core.server.measurements import Latencies
 from tests.sampling import sample
 from tests.unit.coordinator.fakes import POLICY, FakeCluster, LeadingJobs, new_repository
 from tests.waiting import until
@@ -71,32 +71,32 @@ async def jobs(tmp_path: Path) -> AsyncIterator[tuple[FakeCluster, LeadingJobs, 
     await leading.stop()
 
 
-def told(cluster: FakeCluster) -> dict[int, list[int]]:
+def get_sent_rates(cluster: FakeCluster) -> dict[int, list[int]]:
     return {node: [rate for _, _, rate in rates] for node, rates in cluster.rates.items()}
 
 
-async def test_where_clients_wait_too_long_all_workers_slow_down(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_all_workers_slow_down_over_budget(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, QUICK
     cluster.worker_may_end.clear()
     cluster.worker_reads_on = True
-    running = await leading.jobs.start(CreateBackupRequest(latency_budget_ms=50), repository)
-    await until(lambda: all(max(rates, default=0) > START for rates in told(cluster).values()))
+    running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
+    await until(lambda: all(max(rates, default=0) > INITIAL_RATE for rates in get_sent_rates(cluster).values()))
     cluster.write_us = SLOW
-    await until(lambda: all(rates[-1] == FLOOR for rates in told(cluster).values()))
+    await until(lambda: all(rates[-1] == MIN_RATE for rates in get_sent_rates(cluster).values()))
     [slows] = [event for event in running.job.events if "more slowly" in event.text]
     assert slows.step == BackupStep.SNAPSHOT
     cluster.worker_may_end.set()
-    async for _ in running.feed.follow():
+    async for _ in running.feed.subscribe():
         pass
     record = running.job
     assert record.state == "succeeded"
     # The replica and those that compute_content_id, from the first request on.
-    assert [rates[0] for rates in told(cluster).values()] == [START] * 3
+    assert [rates[0] for rates in get_sent_rates(cluster).values()] == [INITIAL_RATE] * 3
     clients = record.clients
     assert clients is not None
-    assert (clients.budget_ms, clients.min_rate, clients.last_rate) == (50, FLOOR, FLOOR)
-    assert clients.max_rate > START
+    assert (clients.budget_ms, clients.min_rate, clients.last_rate) == (50, MIN_RATE, MIN_RATE)
+    assert clients.max_rate > INITIAL_RATE
     assert clients.over_budget_ms >= 1_000
     assert clients.before is not None
     assert clients.before.writes.p99_us == QUICK
@@ -110,45 +110,45 @@ async def test_where_clients_wait_too_long_all_workers_slow_down(jobs: tuple[Fak
     assert len(record.events) < 25, "a note, not one a second"
 
 
-async def test_without_a_budget_it_is_counted_and_nobody_is_told_a_rate(
+async def test_without_budget_latency_is_measured_and_no_rate_is_sent(
     jobs: tuple[FakeCluster, LeadingJobs, str],
 ) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, SLOW
     cluster.worker_may_end.clear()
-    running = await leading.jobs.start(CreateBackupRequest(rate_limit=77_000), repository)
+    running = await leading.jobs.start_backup(CreateBackupRequest(rate_limit=77_000), repository)
     await until(lambda: running.job.clients is not None and running.job.clients.during is not None)
     cluster.worker_may_end.set()
-    async for _ in running.feed.follow():
+    async for _ in running.feed.subscribe():
         pass
     assert running.job.state == "succeeded"
-    assert told(cluster) == {1: [77_000], 2: [77_000], 3: [77_000]}
+    assert get_sent_rates(cluster) == {1: [77_000], 2: [77_000], 3: [77_000]}
     assert running.job.clients is not None
     assert running.job.clients.during is not None
     assert running.job.clients.during.writes.p99_us == SLOW
     assert running.job.clients.over_budget_ms == running.job.clients.max_rate == 0
 
 
-async def test_clients_that_waited_too_long_before_are_no_secret(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_latency_over_budget_before_backup_is_reported(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     cluster.writes, cluster.write_us = 500, SLOW
-    running = await leading.jobs.start(CreateBackupRequest(latency_budget_ms=50), repository)
-    async for _ in running.feed.follow():
+    running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
+    async for _ in running.feed.subscribe():
         pass
     [note] = [event.text for event in running.job.events if event.text.startswith("before the backup, ")]
     assert note == "before the backup, clients already waited 200 ms for writes (p99), more than the budget of 50 ms"
 
 
-async def test_a_coordinator_that_takes_over_begins_gently_and_knows_what_was_before(tmp_path: Path) -> None:
+async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.writes, cluster.write_us = 500, SLOW
     cluster.worker_may_end.clear()
     one = LeadingJobs(cluster)
     one.start()
     await one.jobs.ready.wait()
-    running = await one.jobs.start(CreateBackupRequest(latency_budget_ms=50), repository)
-    await until(lambda: all(rates[-1:] == [FLOOR] for rates in told(cluster).values()))
-    await running.recorder.written()
+    running = await one.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), repository)
+    await until(lambda: all(rates[-1:] == [MIN_RATE] for rates in get_sent_rates(cluster).values()))
+    await running.recorder.wait_latest_state_written()
     await one.die()
     for rates in cluster.rates.values():
         rates.clear()
@@ -157,12 +157,12 @@ async def test_a_coordinator_that_takes_over_begins_gently_and_knows_what_was_be
     two.start()
     await two.jobs.ready.wait()
     await until(lambda: all(len(rates) > 2 for rates in cluster.rates.values()))
-    assert {rates[0] for rates in told(cluster).values()} == {START}
+    assert {rates[0] for rates in get_sent_rates(cluster).values()} == {INITIAL_RATE}
     taken_over = {fence for rates in cluster.rates.values() for _, fence, _ in rates if fence}
     assert len(taken_over) == 1
     cluster.worker_may_end.set()
     async with asyncio.timeout(20):
-        while (record := await two.jobs.find(running.job.id)).running:  # noqa: ASYNC110 — no event reports it
+        while (record := await two.jobs.find_job(running.job.id)).running:  # noqa: ASYNC110 — no event reports it
             await asyncio.sleep(0.02)
     assert record.state == "succeeded"
     assert record.clients is not None
@@ -182,7 +182,7 @@ async def test_a_coordinator_that_takes_over_begins_gently_and_knows_what_was_be
         RuntimeError("a mistake"),
     ],
 )
-async def test_no_answer_ever_makes_a_backup_fail(
+async def test_pacing_errors_never_fail_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, error: Exception
 ) -> None:
     failed_calls = []
@@ -198,40 +198,44 @@ async def test_no_answer_ever_makes_a_backup_fail(
     leading = LeadingJobs(cluster)
     leading.start()
     await leading.jobs.ready.wait()
-    running = await leading.jobs.start(CreateBackupRequest(latency_budget_ms=50), new_repository(tmp_path))
+    running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), new_repository(tmp_path))
     await until(lambda: running.job.step is BackupStep.SNAPSHOT)
     await until(lambda: failed_calls)
     if fault == "client_latency":
         # Late answers lower the rate. After other errors, only the first rate is sent.
-        limit = START if isinstance(error, errors.DeadlineExceeded) else START + 1
-        await until(lambda: any(rate < limit for rates in told(cluster).values() for rate in rates))
+        limit = INITIAL_RATE if isinstance(error, errors.DeadlineExceeded) else INITIAL_RATE + 1
+        await until(lambda: any(rate < limit for rates in get_sent_rates(cluster).values() for rate in rates))
     cluster.worker_may_end.set()
-    async for _ in running.feed.follow():
+    async for _ in running.feed.subscribe():
         pass
     await leading.stop()
     assert running.job.state == "succeeded"
     if fault == "client_latency" and isinstance(error, errors.DeadlineExceeded):
-        assert min(map(min, told(cluster).values())) < START
+        assert min(map(min, get_sent_rates(cluster).values())) < INITIAL_RATE
     elif fault == "client_latency":
         # The latency of clients is unknown, so the rate does not rise.
-        assert {rate for rates in told(cluster).values() for rate in rates} == {START}
-        assert running.job.clients == ClientImpact(50, min_rate=START, max_rate=START, last_rate=START)
+        assert {rate for rates in get_sent_rates(cluster).values() for rate in rates} == {INITIAL_RATE}
+        assert running.job.clients == ClientImpact(
+            50, min_rate=INITIAL_RATE, max_rate=INITIAL_RATE, last_rate=INITIAL_RATE
+        )
 
 
 @dataclass
-class Asked:
+class FakeLatencyNodes:
     """Nodes by what they answer: what a write took, or an error."""
 
     answers: dict[int, int | errors.QuiesceError]
     asked: list[tuple[int, int]] = field(default_factory=list)
     rates: list[int] = field(default_factory=list)
 
-    async def client_latency(self, node_id: int, *, since: int = 0, timeout_s: float = 2.0) -> GetClientLatencyResponse:
+    async def get_client_latency(
+        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
+    ) -> GetClientLatencyResponse:
         self.asked.append((node_id, since))
         answer = self.answers[node_id]
         if isinstance(answer, errors.QuiesceError):
             raise answer
-        writes = Latencies({answer: 500}).message()
+        writes = Latencies({answer: 500}).to_proto()
         return GetClientLatencyResponse(second=since + 7, seconds=1, writes=writes)
 
     async def set_worker_rate(
@@ -246,72 +250,70 @@ LATE = errors.DeadlineExceeded(operation="it", seconds=1)
 OLD = errors.InvalidRequest(detail="does not know it")
 
 
-async def test_a_look_adds_up_what_nodes_say_and_tells_who_did_not() -> None:
-    nodes = Asked({1: QUICK, 2: SLOW, 3: DOWN, 4: LATE, 5: OLD})
+async def test_poll_sums_latencies_and_lists_unresponsive_nodes() -> None:
+    nodes = FakeLatencyNodes({1: QUICK, 2: SLOW, 3: DOWN, 4: LATE, 5: OLD})
     watch = LatencyMonitor(nodes, tuple(nodes.answers))
-    look = await watch.look()
-    assert (look.answered, look.gone, look.overdue) == ({1, 2}, {3}, {4})
+    look = await watch.poll_latencies()
+    assert (look.responded, look.unreachable, look.timed_out) == ({1, 2}, {3}, {4})
     assert look.writes.counts == {QUICK: 500, SLOW: 500}
-    assert look.wait == ClientLatency(1, CallLatency(), CallLatency(1_000, QUICK, SLOW))
+    assert look.summary == ClientLatency(1, CallLatency(), CallLatency(1_000, QUICK, SLOW))
     nodes.asked.clear()
-    await watch.look()
+    await watch.poll_latencies()
     # From where each has told; one that is too old is not asked again.
     assert nodes.asked == [(1, 7), (2, 7), (3, 0), (4, 0)]
-    assert (await LatencyMonitor(Asked({1: DOWN}), (1,)).look()).wait is None
+    assert (await LatencyMonitor(FakeLatencyNodes({1: DOWN}), (1,)).poll_latencies()).summary is None
 
 
-def pacer_of(nodes: Asked) -> Pacer:
+def make_pacer(nodes: FakeLatencyNodes) -> Pacer:
     monitor = LatencyMonitor(nodes, tuple(nodes.answers))
     return Pacer(nodes, monitor, lambda _: None, epoch=1, fence=1, workers=(1,), budget_ms=50)
 
 
 @pytest.mark.parametrize(("other", "up"), [(QUICK, True), (OLD, True), (DOWN, False), (LATE, False)])
-async def test_one_that_should_say_and_does_not_keeps_the_rate_from_going_up(
-    other: int | errors.QuiesceError, up: bool
-) -> None:
-    nodes = Asked({1: QUICK, 2: other})
-    async with pacer_of(nodes):
+async def test_unresponsive_node_blocks_rate_increase(other: int | errors.QuiesceError, up: bool) -> None:
+    nodes = FakeLatencyNodes({1: QUICK, 2: other})
+    async with make_pacer(nodes):
         await until(lambda: len(nodes.rates) > 5)
-    assert (nodes.rates[-1] > START) is up
+    assert (nodes.rates[-1] > INITIAL_RATE) is up
 
 
-async def test_one_that_is_gone_is_waited_for_some_time_and_one_that_is_late_slows_it_down(
+async def test_unreachable_node_is_ignored_later_and_slow_node_lowers_rate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pacing, "GONE_S", 0.05)
-    nodes = Asked({1: QUICK, 2: DOWN})
-    async with pacer_of(nodes):
-        await until(lambda: nodes.rates and nodes.rates[-1] > START)
-    nodes = Asked({1: QUICK, 2: LATE})
-    async with pacer_of(nodes):
-        await until(lambda: nodes.rates and nodes.rates[-1] == FLOOR)
-    nodes = Asked({1: DOWN, 2: DOWN})
-    async with pacer_of(nodes):
+    monkeypatch.setattr(pacing, "UNREACHABLE_S", 0.05)
+    nodes = FakeLatencyNodes({1: QUICK, 2: DOWN})
+    async with make_pacer(nodes):
+        await until(lambda: nodes.rates and nodes.rates[-1] > INITIAL_RATE)
+    nodes = FakeLatencyNodes({1: QUICK, 2: LATE})
+    async with make_pacer(nodes):
+        await until(lambda: nodes.rates and nodes.rates[-1] == MIN_RATE)
+    nodes = FakeLatencyNodes({1: DOWN, 2: DOWN})
+    async with make_pacer(nodes):
         await until(lambda: nodes.rates)
         await asyncio.sleep(0.3)
-    assert set(nodes.rates) == {START}, "who hears of nobody does not know that nobody waits"
+    assert set(nodes.rates) == {INITIAL_RATE}, "who hears of nobody does not know that nobody waits"
 
 
-def test_what_it_costs_is_no_sign_of_life_and_is_kept_where_the_job_fails() -> None:
-    job, _ = begin(BackupRequest("job", "r"), replace(POLICY, latency_budget_ms=50), Moment(0, 0))
+def test_impact_report_is_not_progress_and_survives_job_failure() -> None:
+    job, _ = begin_job(BackupRequest("job", "r"), replace(POLICY, latency_budget_ms=50), ClockReading(0, 0))
     job = replace(job, step=BackupStep.SNAPSHOT, ticket=5, deadline=1_000, lease_requested=True)
     clients = ClientImpact(50, None, ClientLatency(3, CallLatency(5, 1, 2), CallLatency()), over_budget_ms=1_000)
-    paced, wanted = step(job, h.Paced(5, clients), Moment(900, 900))
+    paced, wanted = step_job(job, h.ImpactReported(5, clients), ClockReading(900, 900))
     assert (paced.deadline, paced.clients, wanted) == (1_000, clients, [])
-    again, _ = step(paced, h.Paced(5, clients), Moment(950, 950))
+    again, _ = step_job(paced, h.ImpactReported(5, clients), ClockReading(950, 950))
     assert again.events == paced.events
-    late, _ = step(again, h.Paced(4, ClientImpact()), Moment(950, 950))
+    late, _ = step_job(again, h.ImpactReported(4, ClientImpact()), ClockReading(950, 950))
     assert late.clients == clients
     assert JOBS.decode(JOBS.encode(late)).clients == clients
-    message = job_message(late).clients
+    message = job_to_message(late).clients
     assert (message.budget_ms, message.over_budget_ms, message.during.reads_p99_us) == (50, 1_000, 2)
     assert not message.HasField("before")
 
 
-async def test_a_budget_beyond_what_a_call_may_take_is_refused(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
+async def test_excessive_latency_budget_is_rejected(jobs: tuple[FakeCluster, LeadingJobs, str]) -> None:
     cluster, leading, repository = jobs
     with pytest.raises(errors.InvalidRequest, match="1 min 1 ms is longer than 1 min"):
-        await leading.jobs.start(CreateBackupRequest(latency_budget_ms=60_001), repository)
+        await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=60_001), repository)
     assert "drain" not in cluster.calls
 
 
@@ -323,7 +325,7 @@ def calls(number: int, us: int) -> Latencies:
 
 
 @dataclass
-class Plant:
+class LatencyModel:
     """A serving node. Clients and the worker share its capacity. The more they use, the longer each call takes."""
 
     random: random.Random
@@ -352,10 +354,12 @@ class Plant:
             us = int(self.random.expovariate(1 / self.mean_us(rate)) * 0.06) * 16 + 15
             counts[us] = counts.get(us, 0) + 1
         used = round(min(rate, self.capacity) * self.random.uniform(0.9, 1.0))
-        return LatencySample(1.0, writes=Latencies(counts), used=used)
+        return LatencySample(1.0, writes=Latencies(counts), read_rate=used)
 
 
-def run(pace: Pace, plant: Plant, seconds: int, check: Callable[[int], None] = lambda _: None) -> list[int]:
+def run(
+    pace: RateController, plant: LatencyModel, seconds: int, check: Callable[[int], None] = lambda _: None
+) -> list[int]:
     """Return the rate in each second; what a rate does is seen in the second after."""
     rates = []
     for _ in range(seconds):
@@ -364,19 +368,19 @@ def run(pace: Pace, plant: Plant, seconds: int, check: Callable[[int], None] = l
     return rates
 
 
-def random_plant(seed: int) -> tuple[Plant, int]:
+def make_random_model(seed: int) -> tuple[LatencyModel, int]:
     """A plant, and a budget that it can keep to with room for a backup."""
     chance = random.Random(seed)
-    plant = Plant(chance, capacity=chance.uniform(20, 400) * MEBIBYTE, service_us=chance.uniform(200, 3_000))
+    plant = LatencyModel(chance, capacity=chance.uniform(20, 400) * MEBIBYTE, service_us=chance.uniform(200, 3_000))
     plant.load = chance.uniform(0.05, 0.6)
     ready_ms = plant.p99_us(0) / 1000
     return plant, round(ready_ms * chance.uniform(1.8, 6)) + 1
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_it_settles_within_the_budget_and_does_not_waste_it(seed: int) -> None:
-    plant, budget_ms = random_plant(seed)
-    pace = Pace(budget_ms)
+def test_rate_converges_near_budget(seed: int) -> None:
+    plant, budget_ms = make_random_model(seed)
+    pace = RateController(budget_ms)
     run(pace, plant, 120)
     rates = run(pace, plant, 300)
     bearable = plant.bearable(budget_ms)
@@ -392,19 +396,19 @@ def test_it_settles_within_the_budget_and_does_not_waste_it(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_it_keeps_to_its_bounds_whatever_comes(seed: int) -> None:
+def test_rate_stays_within_bounds(seed: int) -> None:
     chance = random.Random(seed)
     ceiling = chance.choice([0, 100_000, 3 * MEBIBYTE, 50 * MEBIBYTE])
-    pace = Pace(chance.randint(1, 200), ceiling)
-    maximum, floor = ceiling or MAX, min(FLOOR, ceiling or FLOOR)
+    pace = RateController(chance.randint(1, 200), ceiling)
+    maximum, floor = ceiling or MAX_RATE, min(MIN_RATE, ceiling or MIN_RATE)
     for _ in range(1_000):
         sample = LatencySample(
             chance.choice([0.5, 1.0, 3.0]),
             calls(chance.choice([0, 0, 1, 30, 500]), chance.choice([50, 5_000, 10**6])),
             calls(chance.choice([0, 0, 1, 30, 500]), chance.choice([50, 5_000, 10**6])),
-            blind=chance.random() < 0.1,
+            incomplete=chance.random() < 0.1,
             late_us=chance.choice([0] * 9 + [800_000]),
-            used=chance.choice([None, 0, 10**6, 10**9]),
+            read_rate=chance.choice([None, 0, 10**6, 10**9]),
         )
         before = pace.rate
         assert floor <= pace.observe(sample) <= maximum
@@ -413,16 +417,16 @@ def test_it_keeps_to_its_bounds_whatever_comes(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("left", ["nobody", "some"])
-def test_it_is_not_stuck_at_the_floor_when_the_load_has_gone(seed: int, left: str) -> None:
-    plant, budget_ms = random_plant(seed)
+def test_rate_recovers_from_floor_after_load_ends(seed: int, left: str) -> None:
+    plant, budget_ms = make_random_model(seed)
     plant.load = 1.2
-    pace = Pace(budget_ms)
+    pace = RateController(budget_ms)
     run(pace, plant, 60)
     rates = run(pace, plant, 120)
-    assert set(rates) == {FLOOR}, "no rate helps: the backup goes on at the least"
+    assert set(rates) == {MIN_RATE}, "no rate helps: the backup goes on at the least"
     plant.load = 0.05
     if left == "nobody":
-        plant.seen, wanted = 0, min(MAX_QUIET, plant.capacity / 2)
+        plant.seen, wanted = 0, min(MAX_IDLE_RATE, plant.capacity / 2)
     else:
         wanted = 0.5 * plant.bearable(budget_ms)
     rates = run(pace, plant, 240)
@@ -430,97 +434,99 @@ def test_it_is_not_stuck_at_the_floor_when_the_load_has_gone(seed: int, left: st
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_load_that_comes_finds_it_out_of_the_way_within_seconds(seed: int) -> None:
-    plant, budget_ms = random_plant(seed)
+def test_rate_drops_within_seconds_under_new_load(seed: int) -> None:
+    plant, budget_ms = make_random_model(seed)
     plant.load = 0.05
-    pace = Pace(budget_ms)
+    pace = RateController(budget_ms)
     run(pace, plant, 200)
     plant.load = 0.5
     bearable = plant.bearable(budget_ms)
     rates = run(pace, plant, 40)
-    assert min(rates[:20]) <= max(bearable, FLOOR)
+    assert min(rates[:20]) <= max(bearable, MIN_RATE)
 
 
-def test_without_calls_it_goes_up_to_a_bound_only() -> None:
+def test_idle_rate_is_capped() -> None:
     for number in (0, 1):
-        pace = Pace(50)
-        assert pace.rate == START
+        pace = RateController(50)
+        assert pace.rate == INITIAL_RATE
         for _ in range(500):
-            pace.observe(LatencySample(1.0, writes=calls(number, 1_000_000), used=pace.rate))
-        assert pace.rate == MAX_QUIET
+            pace.observe(LatencySample(1.0, writes=calls(number, 1_000_000), read_rate=pace.rate))
+        assert pace.rate == MAX_IDLE_RATE
 
 
-def test_it_does_not_go_up_where_workers_do_not_come_near() -> None:
-    pace = Pace(50)
+def test_rate_does_not_rise_if_workers_read_far_below_it() -> None:
+    pace = RateController(50)
     for _ in range(100):
-        pace.observe(LatencySample(1.0, writes=calls(500, 1_000), used=min(pace.rate, 10 * MEBIBYTE)))
+        pace.observe(LatencySample(1.0, writes=calls(500, 1_000), read_rate=min(pace.rate, 10 * MEBIBYTE)))
     assert 10 * MEBIBYTE <= pace.rate <= 40 * MEBIBYTE
     # And what halves is what they use.
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6), used=10 * MEBIBYTE)) <= 10 * MEBIBYTE
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6), read_rate=10 * MEBIBYTE)) <= 10 * MEBIBYTE
 
 
-def test_a_node_that_does_not_say_keeps_it_from_going_up_and_not_from_going_down() -> None:
-    pace = Pace(50)
+def test_incomplete_sample_blocks_increase_but_not_decrease() -> None:
+    pace = RateController(50)
     for _ in range(30):
-        assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), blind=True)) == START
-        assert pace.observe(LatencySample(1.0, blind=True)) == START
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 80_000), blind=True)) == round(START * 50 / 80)
+        assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), incomplete=True)) == INITIAL_RATE
+        assert pace.observe(LatencySample(1.0, incomplete=True)) == INITIAL_RATE
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 80_000), incomplete=True)) == round(INITIAL_RATE * 50 / 80)
 
 
-def test_a_node_too_slow_to_say_speaks_for_its_clients() -> None:
-    pace = Pace(50)
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), late_us=800_000)) == START // 2
+def test_node_timeout_counts_as_client_latency() -> None:
+    pace = RateController(50)
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), late_us=800_000)) == INITIAL_RATE // 2
     for _ in range(20):
         pace.observe(LatencySample(1.0, writes=calls(500, 1_000), late_us=800_000))
-    assert pace.rate == FLOOR
+    assert pace.rate == MIN_RATE
     # A wait of 800 ms does not show that a budget of one second is exceeded.
-    pace = Pace(1_000)
+    pace = RateController(1_000)
     for _ in range(20):
-        assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), late_us=800_000)) == START
+        assert pace.observe(LatencySample(1.0, writes=calls(500, 1_000), late_us=800_000)) == INITIAL_RATE
 
 
-def test_near_the_budget_it_rests_and_over_it_falls_by_how_much_it_is_over() -> None:
-    pace = Pace(50)
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 45_000))) == START
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 51_000))) == round(0.8 * START)
+def test_rate_holds_near_budget_and_falls_proportionally_over_it() -> None:
+    pace = RateController(50)
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 45_000))) == INITIAL_RATE
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 51_000))) == round(0.8 * INITIAL_RATE)
     # Measured in part before the fall.
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6))) == round(0.8 * START)
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6))) == round(0.4 * START)
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6))) == round(0.8 * INITIAL_RATE)
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 10**6))) == round(0.4 * INITIAL_RATE)
     for _ in range(3):
-        assert pace.observe(LatencySample(1.0, writes=calls(500, 30_000))) == round(0.4 * START)
-    assert pace.observe(LatencySample(1.0, writes=calls(500, 30_000))) == pytest.approx(0.4 * START * (1 + 0.3 * 0.2))
+        assert pace.observe(LatencySample(1.0, writes=calls(500, 30_000))) == round(0.4 * INITIAL_RATE)
+    assert pace.observe(LatencySample(1.0, writes=calls(500, 30_000))) == pytest.approx(
+        0.4 * INITIAL_RATE * (1 + 0.3 * 0.2)
+    )
 
 
-def test_one_kind_s_wait_is_not_hidden_by_the_other_s() -> None:
-    pace = Pace(50)
-    assert pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(ENOUGH, 100_000))) == START // 2
+def test_read_and_write_latencies_are_judged_separately() -> None:
+    pace = RateController(50)
+    assert pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(ENOUGH_CALLS, 100_000))) == INITIAL_RATE // 2
     # Ten writes a second, slow: it takes ten seconds to be sure, and until then quick reads speed nothing up again.
-    pace = Pace(50)
-    pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(ENOUGH, 45_000)))
+    pace = RateController(50)
+    pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(ENOUGH_CALLS, 45_000)))
     rates = {pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(10, 100_000))) for _ in range(9)}
-    assert rates == {START}
-    assert pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(10, 100_000))) == START // 2
+    assert rates == {INITIAL_RATE}
+    assert pace.observe(LatencySample(1.0, calls(5_000, 1_000), calls(10, 100_000))) == INITIAL_RATE // 2
 
 
-def test_evidence_is_collected_until_there_is_enough_and_counts_once() -> None:
-    evidence = Evidence()
-    assert evidence.add(calls(ENOUGH - 1, 500), 1.0) is None
-    found = evidence.add(calls(1, 900), 1.0)
+def test_latency_window_waits_for_enough_calls_and_counts_them_once() -> None:
+    evidence = LatencyWindow()
+    assert evidence.add_calls(calls(ENOUGH_CALLS - 1, 500), 1.0) is None
+    found = evidence.add_calls(calls(1, 900), 1.0)
     assert found is not None
     assert (found.p99_us, found.seconds) == (500, 2.0)
-    assert evidence.add(calls(0, 1), 1.0) is None
+    assert evidence.add_calls(calls(0, 1), 1.0) is None
     # After the patience fewer have to do; still fewer say nothing.
-    found = evidence.add(calls(MIN, 700), PATIENCE_S)
+    found = evidence.add_calls(calls(MIN_CALLS, 700), MAX_WINDOW_S)
     assert found is not None
     assert found.p99_us == 700
-    assert evidence.add(calls(MIN - 1, 700), PATIENCE_S) is None
-    assert evidence.add(calls(1, 700), 0.0) is None
+    assert evidence.add_calls(calls(MIN_CALLS - 1, 700), MAX_WINDOW_S) is None
+    assert evidence.add_calls(calls(1, 700), 0.0) is None
 
 
 def test_a_long_timeline_gets_coarser_but_keeps_its_peaks() -> None:
-    timeline = Timeline()
+    timeline = LatencyTimeline()
     for second in range(5 * TIMELINE_POINTS):
-        timeline.add(second, calls(1, 500), calls(1, 90_000 if second == 77 else 1_000))
+        timeline.add_sample(second, calls(1, 500), calls(1, 90_000 if second == 77 else 1_000))
     points = timeline.points
     assert TIMELINE_POINTS / 2 <= len(points) <= TIMELINE_POINTS
     assert (points[-1].at_ms, points[0].reads_p99_us) == (5 * TIMELINE_POINTS - 1, 500)
@@ -528,19 +534,19 @@ def test_a_long_timeline_gets_coarser_but_keeps_its_peaks() -> None:
     assert [point.at_ms for point in points] == sorted(point.at_ms for point in points)
 
 
-def test_the_tally() -> None:
-    tally = Tally(50, None)
-    assert tally.impact().during is None
+def test_impact_tracker_sums_latencies_and_rates() -> None:
+    tally = ImpactTracker(50, None)
+    assert tally.compute_impact().during is None
     for us in (10_000, 80_000, 90_000):
-        tally.add(calls(500, 1_000), calls(500, us), 1.0)
-        tally.allowed(us)
-    impact = tally.impact()
+        tally.add_calls(calls(500, 1_000), calls(500, us), 1.0)
+        tally.record_rate(us)
+    impact = tally.compute_impact()
     assert impact.over_budget_ms == 2_000
     assert impact.during is not None
     assert (impact.during.seconds, impact.during.writes.calls, impact.during.writes.p50_us) == (3, 1_500, 80_000)
     assert (impact.min_rate, impact.max_rate, impact.last_rate) == (10_000, 90_000, 90_000)
-    assert "over the budget of 50 ms for 2 s" in impact.text()
-    free = Tally(0, None)
-    free.add(calls(500, 10**6), calls(0, 1), 1.0)
-    assert free.impact().over_budget_ms == 0
-    assert free.impact().text() == "clients waited 1 s for reads (p99)"
+    assert "over the budget of 50 ms for 2 s" in impact.to_text()
+    free = ImpactTracker(0, None)
+    free.add_calls(calls(500, 10**6), calls(0, 1), 1.0)
+    assert free.compute_impact().over_budget_ms == 0
+    assert free.compute_impact().to_text() == "clients waited 1 s for reads (p99)"

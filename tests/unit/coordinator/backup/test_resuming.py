@@ -12,45 +12,45 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.backup.jobs import JOBS, KEPT
+from coordinator.backup.jobs import JOBS, MAX_ENDED_JOBS
 from coordinator.backup.model import (
     BackupJob,
     BackupRequest,
     BackupStep,
-    Failure,
     JobEvent,
+    JobFailure,
+    JobOutcome,
     JobTimeouts,
-    Verdict,
-    failed_last,
+    find_recently_failed_nodes,
 )
 from coordinator.backup.runner import BackupRunner
-from coordinator.documents import StoredDocument
-from coordinator.repositories import LIMIT, BackgroundThreads, Repositories
-from coordinator.runs import Recorder, RunHistory
+from coordinator.repositories.access import MAX_THREADS, BackgroundThreads, Repositories
+from coordinator.state.documents import StoredDocument
+from coordinator.state.runs import RunHistory, RunRecorder
 from quiesce import errors
 from quiesce.records import decode_document, encode_document
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository, new_threads
+from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
 from tests.waiting import until
 
 
-async def begun(
+async def start_job(
     cluster: FakeCluster, repository: str, step: str, name: str = "one"
 ) -> tuple[LeadingJobs, BackupRunner]:
     """Have a coordinator run a backup to a step, and hold it there."""
     one = LeadingJobs(cluster, name=name)
     one.start()
     await one.jobs.ready.wait()
-    running = await one.jobs.start(CreateBackupRequest(lease_ms=5_000), repository)
+    running = await one.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)
     await until(lambda: running.job.step == step)
-    await running.recorder.written()
+    await running.recorder.wait_latest_state_written()
     return one, running
 
 
-async def ended(jobs: LeadingJobs, job_id: str) -> BackupJob:
+async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> BackupJob:
     async with asyncio.timeout(20):
-        while (record := await jobs.jobs.find(job_id)).running:  # noqa: ASYNC110 — no event reports it
+        while (record := await jobs.jobs.find_job(job_id)).running:  # noqa: ASYNC110 — no event reports it
             await asyncio.sleep(0.02)
     return record
 
@@ -68,7 +68,7 @@ HOLD = {
 
 
 @pytest.mark.parametrize("step", HOLD)
-async def test_another_coordinator_goes_on_from_any_step(
+async def test_another_coordinator_resumes_from_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
@@ -84,25 +84,25 @@ async def test_another_coordinator_goes_on_from_any_step(
         held.setattr(*HOLD[step], silence if step == "snapshot" else never)
         if step == "choose":
             held.undo()
-            held.setattr(BackupRunner, "_survey", never)
-        one, running = await begun(cluster, repository, step)
+            held.setattr(BackupRunner, "_survey_cluster", never)
+        one, running = await start_job(cluster, repository, step)
         await one.die()
-    assert running.gone is not None
+    assert running.detach_error is not None
     two = LeadingJobs(cluster, name="two")
     two.start()
-    record = await ended(two, running.job.id)
+    record = await wait_for_job_end(two, running.job.id)
     assert record.state == "succeeded", record.failure
-    assert len(await two.snapshots.list(repository)) == 1
+    assert len(await two.snapshots.list_snapshots(repository)) == 1
     assert len(cluster.drained) == 1, "the replica left rotation once"
     assert cluster.lease is None
     assert any("continues the job" in event.text for event in record.events)
     await two.stop()
 
 
-async def test_one_that_wakes_after_it_was_taken_over_from_changes_nothing(tmp_path: Path) -> None:
+async def test_paused_coordinator_is_fenced_after_takeover(tmp_path: Path) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await begun(cluster, repository, "snapshot")
+    one, running = await start_job(cluster, repository, "snapshot")
     # It stands still, and with it its renewals; all that it will want is still to come.
     for task in one.tasks:
         task.cancel()
@@ -113,14 +113,14 @@ async def test_one_that_wakes_after_it_was_taken_over_from_changes_nothing(tmp_p
     await until(lambda: cluster.calls.count("take_snapshot") == 2)
     fence = cluster.lease.fence if cluster.lease else 0
     running.cancel("it wakes up and gives its lease back")
-    await until(lambda: not running.job.running or running.gone)
+    await until(lambda: not running.job.running or running.detach_error)
     assert cluster.lease is not None
     assert (cluster.lease.fence, fence > 0) == (fence, True)
     cluster.worker_may_end.set()
-    record = await ended(two, running.job.id)
+    record = await wait_for_job_end(two, running.job.id)
     assert record.state == "succeeded", record.failure
-    assert len(await two.snapshots.list(repository)) == 1
-    await one.jobs.leave()
+    assert len(await two.snapshots.list_snapshots(repository)) == 1
+    await one.jobs.abandon_jobs()
     await two.stop()
 
 
@@ -133,30 +133,30 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(Repositories, "publish", never)
-        one, running = await begun(cluster, repository, "publish")
+        held.setattr(Repositories, "publish_snapshot", never)
+        one, running = await start_job(cluster, repository, "publish")
         await until(lambda: late)
         await one.die()
     two = LeadingJobs(cluster, name="two")
     two.start()
-    assert (await ended(two, running.job.id)).state == "succeeded"
-    [before] = await two.snapshots.list(repository)
+    assert (await wait_for_job_end(two, running.job.id)).state == "succeeded"
+    [before] = await two.snapshots.list_snapshots(repository)
     with pytest.raises(errors.LeaseLost):
-        await one.snapshots.publish(*late[0])  # type: ignore[arg-type]
-    assert await two.snapshots.list(repository) == [before]
+        await one.snapshots.publish_snapshot(*late[0])  # type: ignore[arg-type]
+    assert await two.snapshots.list_snapshots(repository) == [before]
     await two.stop()
 
 
-async def test_a_job_whose_lease_has_ended_begins_again_elsewhere_or_there(tmp_path: Path) -> None:
+async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await begun(cluster, repository, "snapshot")
+    one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
     cluster.lease = None
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
-    assert (await ended(two, running.job.id)).state == "succeeded"
+    assert (await wait_for_job_end(two, running.job.id)).state == "succeeded"
     assert len(cluster.drained) == 2
     await two.stop()
 
@@ -164,35 +164,35 @@ async def test_a_job_whose_lease_has_ended_begins_again_elsewhere_or_there(tmp_p
 async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_path: Path) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await begun(cluster, repository, "snapshot")
+    one, running = await start_job(cluster, repository, "snapshot")
     # The other one wrote to the document and then lost the lead again.
-    journal = RunHistory(cluster, JOBS, kept=KEPT)
-    [entry] = await journal.latest()
-    await journal.advance(entry, replace(entry.value, step=BackupStep.RESUME))
+    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    [entry] = await journal.list_newest_first()
+    await journal.compare_and_set(entry, replace(entry.value, step=BackupStep.RESUME))
     cluster.worker_may_end.set()
-    assert (await ended(one, running.job.id)).state == "succeeded"
-    assert isinstance(running.gone, errors.JobTakenOver)
-    assert len(await one.snapshots.list(repository)) == 1
+    assert (await wait_for_job_end(one, running.job.id)).state == "succeeded"
+    assert isinstance(running.detach_error, errors.JobTakenOver)
+    assert len(await one.snapshots.list_snapshots(repository)) == 1
     await one.stop()
 
 
-async def test_what_cannot_be_gone_on_with_ends(tmp_path: Path) -> None:
+async def test_unresumable_job_ends(tmp_path: Path) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await begun(cluster, repository, "snapshot")
+    one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
-    journal = RunHistory(cluster, JOBS, kept=KEPT)
-    [document] = await journal.latest()
-    await journal.advance(document, replace(document.value, step=BackupStep.UNKNOWN))
+    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    [document] = await journal.list_newest_first()
+    await journal.compare_and_set(document, replace(document.value, step=BackupStep.UNKNOWN))
     two = LeadingJobs(cluster, name="two")
     two.start()
-    found = await ended(two, running.job.id)
+    found = await wait_for_job_end(two, running.job.id)
     assert found.state == "failed"
-    assert "run it again" in str(found.error())
+    assert "run it again" in str(found.build_error())
     await two.stop()
 
 
-async def test_where_the_repository_is_gone_it_says_that_it_does_not_know(
+async def test_publication_is_reported_unknown_if_repository_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
@@ -201,32 +201,32 @@ async def test_where_the_repository_is_gone_it_says_that_it_does_not_know(
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(Repositories, "publish", never)
-        one, running = await begun(cluster, repository, "publish")
+        held.setattr(Repositories, "publish_snapshot", never)
+        one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
-    journal = RunHistory(cluster, JOBS, kept=KEPT)
-    [document] = await journal.latest()
+    journal = RunHistory(cluster, JOBS, max_ended=MAX_ENDED_JOBS)
+    [document] = await journal.list_newest_first()
     timeouts = replace(document.value.timeouts, settle_ms=300)
-    await journal.advance(document, replace(document.value, timeouts=timeouts))
+    await journal.compare_and_set(document, replace(document.value, timeouts=timeouts))
     two = LeadingJobs(cluster, name="two")
     two.start()
-    found = await ended(two, running.job.id)
+    found = await wait_for_job_end(two, running.job.id)
     assert found.state == "failed"
-    assert "quiesce snapshots" in str(found.error())
+    assert "quiesce snapshots" in str(found.build_error())
     assert cluster.lease is None
     await two.stop()
 
 
-async def test_a_last_word_of_the_one_who_had_the_job_leaves_nothing_behind(
+async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, repository = FakeCluster(), new_repository(tmp_path)
     cluster.worker_may_end.clear()
-    one, running = await begun(cluster, repository, "snapshot")
+    one, running = await start_job(cluster, repository, "snapshot")
     last_word = running.recorder
     await one.die()
-    advance = RunHistory.advance
+    advance = RunHistory.compare_and_set
     words = ["it writes", "and once more"]
 
     async def overtaken(self: RunHistory[BackupJob], entry: StoredDocument[BackupJob], value: BackupJob) -> None:
@@ -236,24 +236,24 @@ async def test_a_last_word_of_the_one_who_had_the_job_leaves_nothing_behind(
             await advance(self, last_word._entry, said)
         await advance(self, entry, value)
 
-    monkeypatch.setattr(RunHistory, "advance", overtaken)
+    monkeypatch.setattr(RunHistory, "compare_and_set", overtaken)
     monkeypatch.setattr("coordinator.backup.jobs.RECOVER_PAUSE_S", 0.01)
     cluster.worker_may_end.set()
     two = LeadingJobs(cluster, name="two")
     two.start()
-    record = await ended(two, running.job.id)
+    record = await wait_for_job_end(two, running.job.id)
     assert record.state == "succeeded", record.failure
     assert not words
     await two.jobs.ready.wait()
     # The end is in the journal a moment before the next job may begin.
-    await until(lambda: two.jobs.running(record.id) is None)
-    assert (await two.jobs.start(CreateBackupRequest(lease_ms=5_000), repository)).job.running
+    await until(lambda: two.jobs.find_runner(record.id) is None)
+    assert (await two.jobs.start_backup(CreateBackupRequest(lease_ms=5_000), repository)).job.running
 
 
 SNAPSHOT = "20261123T001203Z-00abcd"
 
 
-def record(job_id: str = "job-1", **changes: object) -> BackupJob:
+def make_job(job_id: str = "job-1", **changes: object) -> BackupJob:
     found = BackupJob(
         BackupRequest(job_id, "/r"),
         JobTimeouts(),
@@ -262,7 +262,7 @@ def record(job_id: str = "job-1", **changes: object) -> BackupJob:
         node_id=2,
         epoch=101,
         snapshot_id=SNAPSHOT,
-        failure=Failure.of(errors.LeaseLost(epoch=7)),
+        failure=JobFailure.from_error(errors.LeaseLost(epoch=7)),
         failed_at="propose",
         tried=frozenset({1, 3}),
         events=(JobEvent(1_795_000_000_001, "acquire", 'a "text"'),),
@@ -270,35 +270,35 @@ def record(job_id: str = "job-1", **changes: object) -> BackupJob:
     return replace(found, **changes)
 
 
-def finished(verdict: Verdict = Verdict.SUCCEEDED, **changes: object) -> BackupJob:
-    return record(step=BackupStep.DONE, verdict=verdict, **changes)
+def make_finished_job(verdict: JobOutcome = JobOutcome.SUCCEEDED, **changes: object) -> BackupJob:
+    return make_job(step=BackupStep.DONE, verdict=verdict, **changes)
 
 
 def history(cluster: FakeCluster, kept: int = 10) -> RunHistory[BackupJob]:
-    return RunHistory(cluster, JOBS, kept=kept)
+    return RunHistory(cluster, JOBS, max_ended=kept)
 
 
-def test_a_record_survives_its_document() -> None:
-    assert JOBS.decode(decode_document(encode_document(JOBS.encode(record())))) == record()
-    assert JOBS.decode(decode_document(encode_document(JOBS.encode(record(failure=None))))) == record(failure=None)
+def test_job_round_trips_through_document() -> None:
+    assert JOBS.decode(decode_document(encode_document(JOBS.encode(make_job())))) == make_job()
+    assert JOBS.decode(decode_document(encode_document(JOBS.encode(make_job(failure=None))))) == make_job(failure=None)
 
 
 def test_a_record_of_another_version_can_be_read() -> None:
-    known = JOBS.encode(record())
+    known = JOBS.encode(make_job())
     fields = {**json.loads(known["job"]), "step": "levitate", "height_m": 3}
     del fields["events"], fields["node_id"]
     found = JOBS.decode({"id": "job-1", "job": json.dumps(fields)})
-    assert found == record(step=BackupStep.UNKNOWN, events=(), node_id=0)
+    assert found == make_job(step=BackupStep.UNKNOWN, events=(), node_id=0)
 
 
-def test_a_node_is_no_first_choice_until_a_backup_succeeds_on_it() -> None:
+def test_failed_node_is_avoided_until_backup_succeeds_on_it() -> None:
     def backup(state: str, node: int, *failed: int) -> BackupJob:
         if state == "running":
-            return record(node_id=node, tried=frozenset(failed))
-        return finished(Verdict(state), node_id=node, tried=frozenset(failed))
+            return make_job(node_id=node, tried=frozenset(failed))
+        return make_finished_job(JobOutcome(state), node_id=node, tried=frozenset(failed))
 
     def found(*backups: BackupJob, later_ms: int = 1) -> set[int]:
-        return set(failed_last(backups, record().started_ms + later_ms))
+        return set(find_recently_failed_nodes(backups, make_job().started_ms + later_ms))
 
     assert found() == set()
     assert found(backup("failed", 2, 2), backup("succeeded", 3)) == {2}
@@ -310,111 +310,115 @@ def test_a_node_is_no_first_choice_until_a_backup_succeeds_on_it() -> None:
     assert found(backup("failed", 2, 2), later_ms=25 * 3_600_000) == set()
 
 
-async def test_several_may_create_the_journal_at_once() -> None:
+async def test_job_class_can_be_created_concurrently() -> None:
     cluster = FakeCluster()
-    await asyncio.gather(*(history(cluster).ensure() for _ in range(5)))
+    await asyncio.gather(*(history(cluster).ensure_class() for _ in range(5)))
     assert [c.name for c in cluster.databases["system"].classes] == ["Job"]
 
 
-async def test_advance_is_compare_and_set() -> None:
+async def test_compare_and_set_rejects_stale_version() -> None:
     cluster = FakeCluster()
     journal = history(cluster)
-    await journal.ensure()
-    entry = await journal.create(record())
-    await journal.advance(entry, record(step=BackupStep.FENCE))
+    await journal.ensure_class()
+    entry = await journal.create(make_job())
+    await journal.compare_and_set(entry, make_job(step=BackupStep.FENCE))
     # The write took effect, its answer was lost.
     cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="x")]
-    await journal.advance(entry, record(step=BackupStep.PUBLISH))
-    other = (await journal.latest())[0]
+    await journal.compare_and_set(entry, make_job(step=BackupStep.PUBLISH))
+    other = (await journal.list_newest_first())[0]
     assert other.value.step == "publish"
-    await journal.advance(other, finished())
+    await journal.compare_and_set(other, make_finished_job())
     with pytest.raises(errors.StaleVersion):
-        await journal.advance(entry, record(step=BackupStep.RELEASE))
+        await journal.compare_and_set(entry, make_job(step=BackupStep.RELEASE))
 
 
-async def test_a_state_whose_outcome_stayed_unknown_is_not_taken_for_that_of_another() -> None:
+async def test_own_unconfirmed_write_is_not_a_conflict() -> None:
     cluster = FakeCluster()
     journal = history(cluster)
-    await journal.ensure()
-    entry = await journal.create(record())
+    await journal.ensure_class()
+    entry = await journal.create(make_job())
     cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="x")]
     cluster.fail["get"] = [errors.NoLeader()]
     with pytest.raises(errors.FailedAfterChange):
-        await journal.advance(entry, record(step=BackupStep.PUBLISH))
-    await journal.advance(entry, record(step=BackupStep.RELEASE))
-    assert [found.value.step for found in await journal.latest()] == ["release"]
+        await journal.compare_and_set(entry, make_job(step=BackupStep.PUBLISH))
+    await journal.compare_and_set(entry, make_job(step=BackupStep.RELEASE))
+    assert [found.value.step for found in await journal.list_newest_first()] == ["release"]
 
 
-async def test_a_job_whose_first_answer_was_lost_is_known_all_the_same() -> None:
+async def test_job_is_found_after_lost_create_response() -> None:
     cluster = FakeCluster()
     journal = history(cluster)
-    await journal.ensure()
+    await journal.ensure_class()
     cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="the answer was lost")]
-    entry = await journal.create(record())
-    assert [found.rid for found in await journal.latest()] == [entry.rid]
-    await journal.advance(entry, record(step=BackupStep.FENCE))
+    entry = await journal.create(make_job())
+    assert [found.rid for found in await journal.list_newest_first()] == [entry.rid]
+    await journal.compare_and_set(entry, make_job(step=BackupStep.FENCE))
     # If the manifest was not written, the job must not report success.
     cluster.fail["write"] = [errors.OutcomeUnknown(detail="the answer was lost")]
     with pytest.raises(errors.OutcomeUnknown):
-        await journal.create(record("job-2"))
+        await journal.create(make_job("job-2"))
 
 
 async def test_prune_keeps_the_latest() -> None:
     cluster = FakeCluster()
     journal = history(cluster, kept=3)
-    await journal.ensure()
-    await journal.create(record("old-but-running", started_ms=1))
+    await journal.ensure_class()
+    await journal.create(make_job("old-but-running", started_ms=1))
     for number in range(6):
-        await journal.create(finished(request=BackupRequest(f"job-{number}", "/r"), started_ms=10 + number))
-    await journal.prune(await journal.latest())
-    assert [e.value.id for e in await journal.latest()] == ["job-5", "job-4", "job-3", "old-but-running"]
+        await journal.create(make_finished_job(request=BackupRequest(f"job-{number}", "/r"), started_ms=10 + number))
+    await journal.prune(await journal.list_newest_first())
+    assert [e.value.id for e in await journal.list_newest_first()] == ["job-5", "job-4", "job-3", "old-but-running"]
 
 
-def taken_over(job: BackupJob, _: errors.QuiesceError) -> errors.QuiesceError:
+def make_takeover_error(job: BackupJob, _: errors.QuiesceError) -> errors.QuiesceError:
     return errors.JobTakenOver(job_id=job.id)
 
 
-async def test_a_recorder_writes_the_end_even_after_the_cluster_was_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recorder, "RETRY_S", 0.01)
+async def test_recorder_writes_final_state_after_cluster_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
     cluster = FakeCluster()
     journal = history(cluster)
-    await journal.ensure()
-    recorder = Recorder(journal, await journal.create(record()), overtaken=taken_over, give_up_s=0.05)
+    await journal.ensure_class()
+    recorder = RunRecorder(
+        journal, await journal.create(make_job()), build_conflict_error=make_takeover_error, give_up_s=0.05
+    )
     recorder.start()
     cluster.fail["write"] = [errors.NoLeader() for _ in range(20)]
-    recorder.put(record(step=BackupStep.FENCE))
+    recorder.record_state(make_job(step=BackupStep.FENCE))
     assert isinstance(await asyncio.wait_for(recorder.lost, 5), errors.NoLeader)
-    recorder.put(finished(Verdict.FAILED))
-    await asyncio.wait_for(recorder.flushed(), 5)
-    assert (await journal.latest())[0].value.state == "failed"
+    recorder.record_state(make_finished_job(JobOutcome.FAILED))
+    await asyncio.wait_for(recorder.wait_final_state_written(), 5)
+    assert (await journal.list_newest_first())[0].value.state == "failed"
 
 
-async def test_a_job_that_someone_else_ended_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recorder, "RETRY_S", 0.01)
+async def test_recorder_detects_job_ended_by_another_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RunRecorder, "RETRY_S", 0.01)
     cluster = FakeCluster()
     journal = history(cluster)
-    await journal.ensure()
-    recorder = Recorder(journal, await journal.create(record()), overtaken=taken_over, give_up_s=5)
+    await journal.ensure_class()
+    recorder = RunRecorder(
+        journal, await journal.create(make_job()), build_conflict_error=make_takeover_error, give_up_s=5
+    )
     recorder.start()
-    await journal.advance((await journal.latest())[0], finished(Verdict.FAILED))
-    recorder.put(record(step=BackupStep.FENCE))
+    await journal.compare_and_set((await journal.list_newest_first())[0], make_finished_job(JobOutcome.FAILED))
+    recorder.record_state(make_job(step=BackupStep.FENCE))
     assert isinstance(await asyncio.wait_for(recorder.lost, 5), errors.JobTakenOver)
-    await asyncio.wait_for(recorder.flushed(), 5)
+    await asyncio.wait_for(recorder.wait_final_state_written(), 5)
 
 
 async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
     snapshots = Repositories(new_threads())
     with pytest.raises(errors.LeaseLost):
-        await snapshots.publish(repository, draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
-    assert await snapshots.list(repository) == []
+        await snapshots.publish_snapshot(repository, make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
+    assert await snapshots.list_snapshots(repository) == []
 
 
 async def test_hanging_repositories_do_not_take_all_threads() -> None:
     threads, hang = BackgroundThreads(limit=2), asyncio.Event()
     release = threading.Event()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
-    await until(lambda: threads._running == 2)
+    await until(lambda: threads._running_count == 2)
     with pytest.raises(errors.RepositoryBusy, match="2 earlier calls"):
         await threads.run("r", hang.is_set)
     release.set()
@@ -430,16 +434,16 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
         release.wait(30)
         return []
 
-    monkeypatch.setattr("coordinator.repositories.summarise_all", slow)
-    listing = [asyncio.create_task(snapshots.list(repository)) for _ in range(LIMIT)]
-    await until(lambda: snapshots._threads._running == LIMIT)
+    monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
+    listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS)]
+    await until(lambda: snapshots._threads._running_count == MAX_THREADS)
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
-            await snapshots.list(repository)
+            await snapshots.list_snapshots(repository)
         assert refused.value.retryable
         await snapshots.check_writable(repository)
-        await snapshots.publish(repository, draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
-        assert not await snapshots.withdraw(repository, SNAPSHOT, "it is published")
+        await snapshots.publish_snapshot(repository, make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
+        assert not await snapshots.withdraw_snapshot(repository, SNAPSHOT, "it is published")
     finally:
         release.set()
         await asyncio.gather(*listing)

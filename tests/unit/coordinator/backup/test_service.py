@@ -15,21 +15,21 @@ from coordinator.backup import jobs
 from coordinator.backup.model import BackupJob
 from coordinator.backup.runner import BackupRunner
 from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
-from coordinator.repositories import locate
-from coordinator.runs import BACKLOG, Feed
+from coordinator.repositories.access import resolve_repository
+from coordinator.state.runs import BACKLOG, ProgressFeed
 from quiesce import errors
-from quiesce.cli.texts import job_text
 from quiesce.client import Backups, Snapshots
-from quiesce.repository import open_repository
 from quiesce.rpc import open_server
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.backup_pb2 import JobProgress
+from quiesce_core.repository import open_repository
+from quiesce_tools.cli.formatting import format_job
 from tests.unit.coordinator.fakes import (
     POLICY,
     FakeCluster,
     LeadingJobs,
-    make_keeper,
+    make_pruner,
     make_snapshots_service,
     new_repository,
 )
@@ -44,7 +44,7 @@ class Coordinator:
         self.jobs = self.leading.jobs
         places = {name: str(Path(repository).with_name(name)) for name in ("mount", "other")}
         self.service = BackupsService(
-            jobs=self.jobs, locate=lambda name: locate(name, {"default": repository, **places})
+            jobs=self.jobs, locate=lambda name: resolve_repository(name, {"default": repository, **places})
         )
         self.snapshots: Snapshots
 
@@ -56,7 +56,7 @@ async def serving(
     coordinator = Coordinator(cluster, repository, name)
     server = open_server("127.0.0.1:0")
     backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
-    service = make_snapshots_service(make_keeper(cluster, repository, clock_ms), repository, clock_ms)
+    service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     port = await server.start([BACKUPS_SERVICE])
     coordinator.leading.leadership._address = f"127.0.0.1:{port}"
@@ -115,20 +115,20 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, Backups
     last = (await collect(client.create()))[-1].job
     shown = await client.get(last.id)
     assert shown == last
-    text = job_text(shown)
+    text = format_job(shown)
     assert text.startswith(f"Backup:       {last.id}, succeeded\n")
     assert all(event.text in text for event in last.events)
     with pytest.raises(errors.UnknownJob):
         await client.get("none")
 
 
-async def test_the_next_backup_takes_the_other_replica(running: tuple[Coordinator, Backups]) -> None:
+async def test_next_backup_uses_other_replica(running: tuple[Coordinator, Backups]) -> None:
     _, client = running
     nodes = [(await collect(client.create()))[-1].job.node_id for _ in range(3)]
     assert nodes == [2, 3, 2]
 
 
-async def test_a_leader_that_is_wanted_hands_over_first(
+async def test_requested_leader_transfers_leadership_first(
     running: tuple[Coordinator, Backups], cluster: FakeCluster
 ) -> None:
     _, client = running
@@ -149,9 +149,7 @@ async def test_a_second_backup_is_refused_at_once(running: tuple[Coordinator, Ba
     assert len(cluster.drained) == 1
 
 
-async def test_a_client_that_goes_away_does_not_end_the_job(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
-) -> None:
+async def test_client_disconnect_does_not_end_job(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
     _, client = running
     cluster.worker_may_end.clear()
     stream = client.create()
@@ -162,7 +160,7 @@ async def test_a_client_that_goes_away_does_not_end_the_job(
     assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-async def test_cancel(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_cancel_ends_job(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
@@ -186,7 +184,7 @@ async def test_cancel(running: tuple[Coordinator, Backups], cluster: FakeCluster
         ("statuses", errors.WrongCluster(actual="a", expected="b"), errors.BackupFailed),
     ],
 )
-async def test_a_failure_arrives_typed_and_the_lease_is_gone(
+async def test_failure_is_typed_and_releases_lease(
     running: tuple[Coordinator, Backups],
     cluster: FakeCluster,
     call: str,
@@ -206,7 +204,7 @@ async def test_a_failure_arrives_typed_and_the_lease_is_gone(
         await collect(client.watch(job.id))
 
 
-async def test_goes_on_with_another_replica(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_backup_continues_on_another_replica(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     job = (await collect(client.create()))[-1].job
@@ -226,7 +224,7 @@ async def test_goes_on_with_another_replica(running: tuple[Coordinator, Backups]
 
 
 @pytest.mark.parametrize(("wanted", "taken"), [(0, [2, 3]), (2, [2, 2])])
-async def test_a_replica_that_died_at_the_mark_is_not_waited_for(
+async def test_replica_that_died_at_log_position_is_not_awaited(
     running: tuple[Coordinator, Backups], cluster: FakeCluster, wanted: int, taken: list[int]
 ) -> None:
     _, client = running
@@ -237,7 +235,7 @@ async def test_a_replica_that_died_at_the_mark_is_not_waited_for(
     assert any("has no checkpoint" in event.text for event in job.events)
 
 
-async def test_waits_for_a_whole_cluster_and_then_tells_the_first_error(
+async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
     running: tuple[Coordinator, Backups], cluster: FakeCluster
 ) -> None:
     _, client = running
@@ -253,7 +251,7 @@ async def test_waits_for_a_whole_cluster_and_then_tells_the_first_error(
     assert cluster.drained == [2]
 
 
-async def test_a_serving_replica_goes_on_for_one_that_died(
+async def test_serving_replica_replaces_dead_replica(
     running: tuple[Coordinator, Backups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
@@ -293,7 +291,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     ]
 
 
-async def test_the_leader_may_see_more_than_the_coordinator(
+async def test_backup_handles_degradation_seen_only_by_leader(
     running: tuple[Coordinator, Backups], cluster: FakeCluster
 ) -> None:
     _, client = running
@@ -308,26 +306,26 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
 ) -> None:
     coordinator, client = running
     may_publish = asyncio.Event()
-    publish = coordinator.leading.snapshots.publish
+    publish = coordinator.leading.snapshots.publish_snapshot
 
     async def hang(*arguments: Any) -> None:
         await may_publish.wait()
         await publish(*arguments)
 
-    monkeypatch.setattr(coordinator.leading.snapshots, "publish", hang)
+    monkeypatch.setattr(coordinator.leading.snapshots, "publish_snapshot", hang)
     cluster.verification_may_end[3].clear()
     creating = asyncio.create_task(collect(client.create()))
     await until(lambda: cluster.lease is not None and cluster.lease.keep_serving)
     assert cluster.drained == [2]
     cluster.verification_may_end[3].set()
-    await until(lambda: coordinator.jobs._running and coordinator.jobs._running.job.step == "publish")
+    await until(lambda: coordinator.jobs._runner and coordinator.jobs._runner.job.step == "publish")
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
     assert (await creating)[-1].job.drained
 
 
-async def test_what_was_made_under_a_lost_lease_is_not_published(
+async def test_snapshot_under_lost_lease_is_not_published(
     running: tuple[Coordinator, Backups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
@@ -341,9 +339,7 @@ async def test_what_was_made_under_a_lost_lease_is_not_published(
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
 
 
-async def test_a_job_that_loses_its_lease_again_and_again_fails(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
-) -> None:
+async def test_job_fails_after_repeated_lease_loss(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
     coordinator, client = running
     cluster.fail["checkpoint"] = [errors.LeaseLost(epoch=1)] * 3
     with pytest.raises(errors.LeaseLost):
@@ -353,7 +349,7 @@ async def test_a_job_that_loses_its_lease_again_and_again_fails(
     assert await coordinator.snapshots.list() == []
 
 
-async def test_a_lost_answer_to_the_drain_is_found_again(
+async def test_lease_is_recovered_after_lost_drain_response(
     running: tuple[Coordinator, Backups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, client = running
@@ -390,7 +386,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
     cluster.without_access = {2}
     job = (await collect(client.create()))[-1].job
     assert (job.state, cluster.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, [3])
-    assert "Node 2 cannot write to the repository" in job_text(job)
+    assert "Node 2 cannot write to the repository" in format_job(job)
     with pytest.raises(errors.NodeCannotWrite, match="Node 2"):
         await collect(client.create(node_id=2))
     cluster.without_access = {1, 2, 3}
@@ -399,7 +395,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
     assert cluster.drained == [3]
 
 
-async def test_the_repository_is_looked_at_before_a_node_is_drained(
+async def test_repository_is_checked_before_drain(
     running: tuple[Coordinator, Backups], cluster: FakeCluster, tmp_path: Path
 ) -> None:
     _, client = running
@@ -413,7 +409,7 @@ async def test_the_repository_is_looked_at_before_a_node_is_drained(
     assert cluster.drained == []
 
 
-async def test_wrong_requests(running: tuple[Coordinator, Backups]) -> None:
+async def test_invalid_requests_are_rejected(running: tuple[Coordinator, Backups]) -> None:
     coordinator, client = running
     with pytest.raises(errors.UnknownNode):
         await collect(client.create(node_id=9))
@@ -430,10 +426,10 @@ async def test_wrong_requests(running: tuple[Coordinator, Backups]) -> None:
             pass
 
 
-async def test_without_a_cluster_it_says_so(
+async def test_unreachable_cluster_is_reported(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "READY_S", 0.05)
+    monkeypatch.setattr(jobs, "READY_TIMEOUT_S", 0.05)
     cluster.fail["database"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         with pytest.raises(errors.Unavailable, match="refused"):
@@ -441,14 +437,14 @@ async def test_without_a_cluster_it_says_so(
         assert await coordinator.snapshots.list() == []
 
 
-async def test_who_watches_a_job_follows_it_to_the_next_coordinator(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_watcher_follows_job_to_next_coordinator(cluster: FakeCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     repository = new_repository(tmp_path)
     async with serving(cluster, repository) as (one, client), serving(cluster, repository, "two"):
         await one.jobs.ready.wait()
         creating = asyncio.create_task(collect(client.create(lease_ms=60_000)))
         await until(lambda: "take_snapshot" in cluster.calls)
-        left = one.jobs._running
+        left = one.jobs._runner
         assert left is not None
         await one.leading.stop()
         assert cluster.lease is not None
@@ -460,11 +456,11 @@ async def test_who_watches_a_job_follows_it_to_the_next_coordinator(cluster: Fak
     assert cluster.lease is None
 
 
-async def test_a_stop_leaves_the_replica_out_only_for_a_moment(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_coordinator_stop_shortens_lease(cluster: FakeCluster, tmp_path: Path) -> None:
     cluster.worker_may_end.clear()
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
-        await coordinator.jobs.start(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
+        await coordinator.jobs.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
         await until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
         assert cluster.lease is not None
@@ -477,49 +473,49 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: FakeCl
     async with serving(cluster, repository) as (one, _), serving(cluster, repository, "two") as (two, _):
         await one.jobs.ready.wait()
         cluster.worker_may_end.clear()
-        first, again = await asyncio.gather(*(one.jobs.start(request, repository) for _ in range(2)))
+        first, again = await asyncio.gather(*(one.jobs.start_backup(request, repository) for _ in range(2)))
         assert first is again, "also if both arrive at the same moment"
         with pytest.raises(errors.RequestIdReused):
-            await one.jobs.start(backup_pb2.CreateBackupRequest(request_id="mine"), repository)
+            await one.jobs.start_backup(backup_pb2.CreateBackupRequest(request_id="mine"), repository)
         await until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()
         await until(two.jobs.ready.is_set)
-        taken_over = await two.jobs.start(request, repository)
+        taken_over = await two.jobs.start_backup(request, repository)
         assert isinstance(taken_over, BackupRunner)
         assert isinstance(first, BackupRunner)
         assert taken_over.job.id == first.job.id
         cluster.worker_may_end.set()
         await until(lambda: taken_over.job.state == "succeeded")
-        await until(lambda: two.jobs.running(first.job.id) is None)
-        ended = await two.jobs.start(request, repository)
+        await until(lambda: two.jobs.find_runner(first.job.id) is None)
+        ended = await two.jobs.start_backup(request, repository)
         assert isinstance(ended, BackupJob)
         assert (ended.id, ended.state) == (first.job.id, "succeeded")
     assert len(cluster.drained) == 1
 
 
-async def items_of(feed: Feed[int]) -> list[int]:
-    return [item async for item in feed.follow()]
+async def collect_feed(feed: ProgressFeed[int]) -> list[int]:
+    return [item async for item in feed.subscribe()]
 
 
-async def test_everyone_sees_the_last_item_and_the_end() -> None:
-    feed: Feed[int] = Feed()
+async def test_feed_subscribers_get_last_item_and_end() -> None:
+    feed: ProgressFeed[int] = ProgressFeed()
     feed.publish(-1)
-    early = [asyncio.create_task(items_of(feed)) for _ in range(2)]
+    early = [asyncio.create_task(collect_feed(feed)) for _ in range(2)]
     await asyncio.sleep(0)
     # Far more than is kept, before anyone reads.
     for item in range(BACKLOG * 3):
         feed.publish(item)
     feed.close()
-    for seen in [await task for task in early] + [await items_of(feed)]:
+    for seen in [await task for task in early] + [await collect_feed(feed)]:
         assert seen[-1] == BACKLOG * 3 - 1
         assert seen == sorted(seen)
         assert len(seen) <= BACKLOG + 1
 
 
-async def test_who_leaves_is_forgotten() -> None:
-    feed: Feed[int] = Feed()
+async def test_feed_removes_departed_subscriber() -> None:
+    feed: ProgressFeed[int] = ProgressFeed()
     feed.publish(1)
-    following = feed.follow()
+    following = feed.subscribe()
     assert await anext(following) == 1
     await following.aclose()  # type: ignore[attr-defined]
-    assert not feed._followers
+    assert not feed._subscribers

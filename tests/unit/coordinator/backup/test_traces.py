@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from coordinator.backup.jobs import job_spans
-from coordinator.backup.model import BackupJob, BackupRequest, BackupStep, Failure, JobEvent, JobTimeouts, Verdict
-from quiesce.daemon import traces
+from coordinator.backup.jobs import build_job_spans
+from coordinator.backup.model import BackupJob, BackupRequest, BackupStep, JobEvent, JobFailure, JobOutcome, JobTimeouts
 from quiesce.errors import NoLeader
+from quiesce_core.daemon import traces
 
 JOB = BackupJob(
     BackupRequest("job-1", "r", policy="nightly"),
@@ -22,8 +22,8 @@ JOB = BackupJob(
     started_ms=1_000,
     ended_ms=5_000,
     step=BackupStep.DONE,
-    verdict=Verdict.FAILED,
-    failure=Failure.of(NoLeader()),
+    verdict=JobOutcome.FAILED,
+    failure=JobFailure.from_error(NoLeader()),
     failed_at="choose",
     snapshot_id="s1",
     events=(
@@ -64,7 +64,7 @@ def spans_of(body: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def test_coordinator_and_node_send_parts_of_one_trace(collector: type[Collector]) -> None:
-    traces.send("quiesce-coordinator", "s1", job_spans(JOB))
+    traces.send_spans("quiesce-coordinator", "s1", build_job_spans(JOB))
     path, headers, body = collector.received.get(timeout=10)
     assert (path, headers["Api-Key"]) == ("/v1/traces", "a secret")
     attributes = {one["key"]: one["value"] for one in body["resourceSpans"][0]["resource"]["attributes"]}
@@ -81,9 +81,9 @@ def test_coordinator_and_node_send_parts_of_one_trace(collector: type[Collector]
     }  # fmt: skip
 
     def fail() -> None:
-        with traces.traced("quiesce-node", "s1", "node 2: snapshot") as task:
+        with traces.trace_steps("quiesce-node", "s1", "node 2: snapshot") as task:
             for phase in ("scanning", "uploading", "uploading"):
-                task.enter(phase)
+                task.begin_step(phase)
             raise ValueError("the disk is full")
 
     with pytest.raises(ValueError, match="disk"):
@@ -102,7 +102,7 @@ def test_nothing_is_sent_unless_it_is_configured(collector: type[Collector], mon
     for variable, value in (("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")):
         with monkeypatch.context() as changed:
             changed.setenv(variable, value)
-            assert not traces.endpoint()
-    assert traces.endpoint()
+            assert not traces.get_otlp_endpoint()
+    assert traces.get_otlp_endpoint()
     monkeypatch.delenv("OTEL_EXPORTER_OTLP_ENDPOINT")
-    assert not traces.endpoint()
+    assert not traces.get_otlp_endpoint()

@@ -5,10 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from coordinator.drills.temporary_cluster import CheckResult
-from quiesce.repository import open_repository
-from quiesce.snapshot import DatabaseSummary, Manifest, ManifestPosition, PageTable, TableSummary, Totals, content_id
+from coordinator.drills.temporary_cluster import DrillCheckResult
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_core.repository import open_repository
+from quiesce_core.snapshot import (
+    DatabaseSummary,
+    Manifest,
+    ManifestPosition,
+    PageTable,
+    TableSummary,
+    Totals,
+    compute_table_content_id,
+)
 
 RECORDS = {"people": 10}
 
@@ -24,7 +32,7 @@ def put_snapshot(location: str, snapshot_id: str, records: Mapping[str, int] = R
             cluster_id="fake",
             node_id=1,
             log_position=ManifestPosition(1, 50, 5, 7),
-            content_id=content_id(table),
+            content_id=compute_table_content_id(table),
             complete=True,
             databases=[DatabaseSummary(name, 1, count, 1, 100) for name, count in records.items()],
             table=TableSummary(digest, size, 0),
@@ -57,7 +65,9 @@ class FakeTemporaryCluster:
         self.gate.set()
         self.restoring = asyncio.Event()
         self.counts = dict(RECORDS)
-        self.check_result = CheckResult(content_id(PageTable([], [], [])), RECORDS, links=4, dangling_links=1)
+        self.check_result = DrillCheckResult(
+            compute_table_content_id(PageTable([], [], [])), RECORDS, links=4, dangling_links=1
+        )
         self.alive = 0
 
     async def _called(self, name: str) -> None:
@@ -70,9 +80,9 @@ class FakeTemporaryCluster:
         await self._called("start")
 
     async def restore(
-        self, _repository: str, _protection: object, _snapshot_id: str, advance: Callable[[RestoreProgress], None]
+        self, _repository: str, _protection: object, _snapshot_id: str, on_progress: Callable[[RestoreProgress], None]
     ) -> RestoreProgress:
-        advance(RestoreProgress(pages_done=1, pages_total=2))
+        on_progress(RestoreProgress(pages_done=1, pages_total=2))
         self.restoring.set()
         await self.gate.wait()
         await self._called("restore")
@@ -85,7 +95,7 @@ class FakeTemporaryCluster:
     async def stop(self) -> None:
         await self._called("stop")
 
-    async def check(self, _advance: Callable[[int, int], None]) -> CheckResult:
+    async def check(self, _on_progress: Callable[[int, int], None]) -> DrillCheckResult:
         await self._called("check")
         return self.check_result
 

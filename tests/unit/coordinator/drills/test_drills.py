@@ -11,20 +11,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.backup.model import Moment
-from coordinator.drills.drill import Outcome, TimeLimits
-from coordinator.drills.drills import GONE_AFTER_MS, RestoreDrills
-from coordinator.drills.temporary_cluster import Scratch
-from coordinator.repositories import Repositories
-from coordinator.schedule.policies import BackupPolicy, DrillSpec, Spec
+from coordinator.backup.model import ClockReading
+from coordinator.drills.drill import DrillOutcome, DrillTimeouts
+from coordinator.drills.drills import HEARTBEAT_TIMEOUT_MS, RestoreDrills
+from coordinator.drills.temporary_cluster import ScratchDirectory
+from coordinator.repositories.access import Repositories
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, DrillSpec
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
-from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_message, spec_of
+from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_to_message, spec_from_message
 from quiesce import errors
 from quiesce.client import Drills as Client
-from quiesce.repository import open_repository
-from quiesce.repository.summary import verified_times
 from quiesce.rpc import open_server
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.summary import read_verified_times
 from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
 from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
 from tests.waiting import until
@@ -40,18 +40,18 @@ class Coordinator:
         self.time_ms = START + 1
         self.repository = repository
         self.temporary = FakeTemporaryCluster()
-        self.scratch = Scratch(scratch)
+        self.scratch = ScratchDirectory(scratch)
         numbers = iter(range(1, 1_000))
         self.drills = RestoreDrills(
             client=cluster,
             repositories=Repositories(new_threads()),
             scratch=self.scratch,
             make_cluster=lambda: self.temporary,
-            limits=TimeLimits(),
-            clock=lambda: Moment(int(asyncio.get_running_loop().time() * 1000), self.time_ms),
+            timeouts=DrillTimeouts(),
+            clock=lambda: ClockReading(int(asyncio.get_running_loop().time() * 1000), self.time_ms),
             new_id=lambda: f"drill-{next(numbers)}",
             owner=owner,
-            check_leads=lambda: None,
+            check_is_leader=lambda: None,
         )
         self.policies = PolicyStore(cluster)
         self.scheduler = Scheduler(
@@ -67,23 +67,25 @@ class Coordinator:
         await self.drills.make_ready()
         self.tasks.append(asyncio.create_task(self.scheduler.run()))
 
-    def at(self, time_ms: int) -> None:
+    def set_time(self, time_ms: int) -> None:
         self.time_ms = time_ms
         self.scheduler.wake()
 
     async def add(self, **changes: object) -> None:
         """Keep a policy that drills every hour, and has the snapshot s1."""
-        policy = BackupPolicy.new(Spec("hourly", cron="0 0 1 1 *", drill=DrillSpec(every_ms=HOUR)), self.time_ms)
-        await self.policies.add(replace(policy, **{"last_snapshot_id": "s1", **changes}))  # type: ignore[arg-type]
+        policy = BackupPolicy.from_spec(
+            BackupPolicySpec("hourly", cron="0 0 1 1 *", drill=DrillSpec(every_ms=HOUR)), self.time_ms
+        )
+        await self.policies.add_policy(replace(policy, **{"last_snapshot_id": "s1", **changes}))  # type: ignore[arg-type]
         self.scheduler.wake()
 
     async def policy(self) -> BackupPolicy:
-        return (await self.policies.find("hourly")).value
+        return (await self.policies.find_policy("hourly")).value
 
     def verified(self) -> dict[str, int]:
-        return verified_times(open_repository(self.repository), ["s1"])
+        return read_verified_times(open_repository(self.repository), ["s1"])
 
-    async def die(self) -> None:
+    async def crash(self) -> None:
         """End without cleaning up."""
         for task in self.tasks:
             task.cancel()
@@ -128,23 +130,23 @@ async def serving(coordinator: Coordinator) -> AsyncIterator[Client]:
             await server.stop(0)
 
 
-async def outcome(coordinator: Coordinator, drill_id: str) -> str:
+async def get_outcome(coordinator: Coordinator, drill_id: str) -> str:
     drill = await coordinator.drills.find(drill_id)
     return drill.outcome if drill else ""
 
 
-async def eventually(coordinator: Coordinator, outcomes: list[str]) -> None:
+async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> None:
     """Wait until the drills, the latest first, have come to these outcomes, and no policy waits for one."""
     async with asyncio.timeout(20):
         while True:
             found = [str(drill.outcome) for drill in await coordinator.drills.list(0)]
-            entries = await coordinator.policies.load()
+            entries = await coordinator.policies.load_all()
             if found == outcomes and not any(e.value.drills and e.value.drills.table.running for e in entries):
                 return
             await asyncio.sleep(0.02)
 
 
-async def test_a_drill_verifies_and_is_followed_and_listed(coordinator: Coordinator) -> None:
+async def test_drill_verifies_streams_progress_and_is_listed(coordinator: Coordinator) -> None:
     async with serving(coordinator) as client:
         answers = [answer async for answer in client.run()]
         last = answers[-1].drill
@@ -181,7 +183,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
         assert temporary.alive == 0
 
 
-async def test_two_drills_do_not_run_at_once_here_or_elsewhere(
+async def test_only_one_drill_runs_across_coordinators(
     coordinator: Coordinator, repository: str, tmp_path: Path
 ) -> None:
     coordinator.temporary.gate.clear()
@@ -196,59 +198,59 @@ async def test_two_drills_do_not_run_at_once_here_or_elsewhere(
     with pytest.raises(errors.DrillRunning):
         await other.drills.start(repository, "s1")
     # A coordinator that is silent for long counts as dead. If it still runs, it notices this, and stops its drill.
-    other.time_ms += GONE_AFTER_MS + 1
+    other.time_ms += HEARTBEAT_TIMEOUT_MS + 1
     await other.drills.start(repository, "s1")
-    coordinator.drills._unrecorded[running.drill.id].recorder.put(running.drill)
+    coordinator.drills._unrecorded[running.drill.id].recorder.record_state(running.drill)
     await until(lambda: not running.drill.running)
-    assert running.drill.outcome is Outcome.INTERRUPTED
+    assert running.drill.outcome is DrillOutcome.INTERRUPTED
     assert coordinator.temporary.alive == 0
     await other.drills.stop(4.0)
     for task in other.tasks:
         task.cancel()
 
 
-async def test_a_policy_is_drilled_when_due_and_tells_how_long_ago(coordinator: Coordinator) -> None:
+async def test_policy_is_drilled_when_due_and_reports_verification_age(coordinator: Coordinator) -> None:
     await coordinator.add()
-    message = policy_message(await coordinator.policy(), START + 1)
+    message = policy_to_message(await coordinator.policy(), START + 1)
     assert not message.HasField("verified_age_ms")
     assert message.drill.next_ms == START + HOUR
-    coordinator.at(START + HOUR - 1)
+    coordinator.set_time(START + HOUR - 1)
     await asyncio.sleep(0.1)
     assert await coordinator.drills.list(0) == []
-    coordinator.at(START + HOUR + 5)
-    await eventually(coordinator, ["verified"])
-    message = policy_message(await coordinator.policy(), START + 2 * HOUR)
+    coordinator.set_time(START + HOUR + 5)
+    await wait_for_outcomes(coordinator, ["verified"])
+    message = policy_to_message(await coordinator.policy(), START + 2 * HOUR)
     assert message.last_verified_ms == START + HOUR + 5
     assert message.verified_age_ms == HOUR - 5
     assert not message.alarm
-    coordinator.at(START + 2 * HOUR)
-    await eventually(coordinator, ["verified", "verified"])
+    coordinator.set_time(START + 2 * HOUR)
+    await wait_for_outcomes(coordinator, ["verified", "verified"])
 
 
-async def test_a_drill_that_fails_is_an_alarm_that_says_why_until_one_succeeds(coordinator: Coordinator) -> None:
+async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordinator) -> None:
     await coordinator.add()
     coordinator.temporary.fail = {"restore": errors.DamagedObject(object="packs/aa", repository="r", detail="x")}
-    coordinator.at(START + HOUR)
-    await eventually(coordinator, ["failed"])
+    coordinator.set_time(START + HOUR)
+    await wait_for_outcomes(coordinator, ["failed"])
     policy = await coordinator.policy()
     assert policy.alarm
-    message = policy_message(policy, coordinator.time_ms)
+    message = policy_to_message(policy, coordinator.time_ms)
     assert "packs/aa" in message.drill.last_error
     assert any("ALARM" in event.text for event in policy.events)
     # Its backups are not at fault.
     assert policy.backups.table.failures == 0
     coordinator.temporary.fail = {}
-    coordinator.at(START + 2 * HOUR)
-    await eventually(coordinator, ["verified", "failed"])
+    coordinator.set_time(START + 2 * HOUR)
+    await wait_for_outcomes(coordinator, ["verified", "failed"])
     assert not (await coordinator.policy()).alarm
 
 
-async def test_a_drill_that_is_asked_for_counts_for_its_policy(coordinator: Coordinator) -> None:
-    await coordinator.add(spec=Spec("hourly", cron="0 0 1 1 *"), drills=None)
+async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> None:
+    await coordinator.add(spec=BackupPolicySpec("hourly", cron="0 0 1 1 *"), drills=None)
     async with serving(coordinator) as client:
         _ = [answer async for answer in client.run(policy="hourly")]
-        await eventually(coordinator, ["verified"])
-        assert policy_message(await coordinator.policy(), coordinator.time_ms).last_verified_ms
+        await wait_for_outcomes(coordinator, ["verified"])
+        assert policy_to_message(await coordinator.policy(), coordinator.time_ms).last_verified_ms
         with pytest.raises(errors.InvalidRequest):
             _ = [answer async for answer in client.run("s1", policy="hourly")]
         with pytest.raises(errors.UnknownPolicy):
@@ -257,7 +259,7 @@ async def test_a_drill_that_is_asked_for_counts_for_its_policy(coordinator: Coor
 
 async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coordinator) -> None:
     await coordinator.add(last_snapshot_id="")
-    coordinator.at(START + HOUR)
+    coordinator.set_time(START + HOUR)
 
     async def noted() -> bool:
         return any("no snapshot" in event.text for event in (await coordinator.policy()).events)
@@ -274,15 +276,15 @@ async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coord
             _ = [answer async for answer in client.run(policy="hourly")]
 
 
-async def test_a_coordinator_that_dies_in_a_drill_has_it_made_once_more_by_the_next(
+async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     coordinator: Coordinator, repository: str, tmp_path: Path
 ) -> None:
     await coordinator.add()
     coordinator.temporary.gate.clear()
-    coordinator.at(START + HOUR)
+    coordinator.set_time(START + HOUR)
     await asyncio.wait_for(coordinator.temporary.restoring.wait(), 10)
-    left = coordinator.scratch.new()
-    await coordinator.die()
+    left = coordinator.scratch.create_drill_directory()
+    await coordinator.crash()
     assert coordinator.scratch._lock is not None
     coordinator.scratch._lock.close()
 
@@ -301,38 +303,40 @@ async def test_a_coordinator_that_dies_in_a_drill_has_it_made_once_more_by_the_n
         while not await policy_knows():  # noqa: ASYNC110 - no event reports it
             await asyncio.sleep(0.02)
     assert not (await following.policy()).alarm
-    following.at(START + HOUR + 61_000)
-    await eventually(following, ["verified", "interrupted"])
+    following.set_time(START + HOUR + 61_000)
+    await wait_for_outcomes(following, ["verified", "interrupted"])
     await following.drills.stop(4.0)
     for task in following.tasks:
         task.cancel()
 
 
-async def test_a_coordinator_that_is_stopped_cleans_up_and_says_so(coordinator: Coordinator, repository: str) -> None:
+async def test_stopped_coordinator_cleans_up_and_records_interruption(
+    coordinator: Coordinator, repository: str
+) -> None:
     coordinator.temporary.gate.clear()
     running = await coordinator.drills.start(repository, "s1")
     await asyncio.wait_for(coordinator.temporary.restoring.wait(), 10)
     await coordinator.drills.stop(4.0)
-    assert await outcome(coordinator, running.drill.id) == "interrupted"
+    assert await get_outcome(coordinator, running.drill.id) == "interrupted"
     assert coordinator.temporary.alive == 0
     with pytest.raises(errors.Unavailable):
         await coordinator.drills.start(repository, "s1")
 
 
-def test_a_schedule_of_drills_is_checked_like_that_of_backups() -> None:
+def test_drill_schedule_is_validated_like_backup_schedule() -> None:
     spec = policy_pb2.PolicySpec(name="n", schedule=policy_pb2.Schedule(every_ms=HOUR))
-    assert spec_of(spec).drill is None
+    assert spec_from_message(spec).drill is None
     spec.drill.schedule.cron = "30 4 * * 0"
-    made = spec_of(spec)
+    made = spec_from_message(spec)
     assert made.drill == DrillSpec(cron="30 4 * * 0")
-    policy = BackupPolicy.new(made, START)
-    assert spec_of(policy_message(policy, START).spec) == made
+    policy = BackupPolicy.from_spec(made, START)
+    assert spec_from_message(policy_to_message(policy, START).spec) == made
     for bad in ({"cron": "at noon"}, {"every_ms": 5}, {}, {"every_ms": HOUR, "retries": 99}):
         with pytest.raises(errors.InvalidRequest):
             DrillSpec(**bad)  # type: ignore[arg-type]
 
 
-async def test_latest_of_several_clusters_is_a_question_and_no_failed_drill(coordinator: Coordinator) -> None:
+async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Coordinator) -> None:
     repository = open_repository(coordinator.repository)
     other = msgspec.structs.replace(repository.read_manifest("s1"), snapshot_id="s2", cluster_id="another")
     repository.publish_manifest(other)

@@ -16,16 +16,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.backup.model import Moment
-from coordinator.child import free_port
-from coordinator.config import default_drill_directory
+from coordinator.backup.model import ClockReading
+from coordinator.config import get_default_drill_directory
 from coordinator.drills import drill as drill_module
-from coordinator.drills.drill import Drill, DrillStep, Outcome, RunningDrill, TimeLimits, compare_check
-from coordinator.drills.temporary_cluster import CheckResult, ProcessFailed, Scratch, TemporaryCluster
+from coordinator.drills.drill import Drill, DrillOutcome, DrillStep, DrillTimeouts, RunningDrill, find_check_mismatch
+from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
-from quiesce.repository import open_repository
-from quiesce.repository.summary import DrillRecord
+from quiesce_core.daemon.child_process import find_free_port
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.summary import DrillRecord
 from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, put_snapshot
 from tests.unit.coordinator.fakes import new_repository, new_threads
 from tests.virtual_time import in_virtual_time
@@ -33,31 +33,35 @@ from tests.virtual_time import in_virtual_time
 STEPS = [step for step in DrillStep if step is not DrillStep.DONE]
 BROKEN = errors.QuiesceError(detail="it broke")
 DAMAGED = errors.DamagedObject(object="packs/aa", repository="/r", detail="one bit")
-SOON = TimeLimits(**{f"{step}_ms": 30 for step in ("choose", "start", "stall", "count", "stop", "record", "clean")})
-Behaviour = Callable[["Steps"], Any]
+SHORT_TIMEOUTS = DrillTimeouts(
+    **{f"{step}_ms": 30 for step in ("choose", "start", "stall", "count", "stop", "record", "clean")}
+)
+Behaviour = Callable[["DrillHarness"], Any]
 
 
-class Recorded:
+class FakeRecorder:
     """Keeps the states that a drill wanted to store."""
 
     def __init__(self) -> None:
         self.states: list[Drill] = []
 
-    def put(self, drill: Drill) -> None:
+    def record_state(self, drill: Drill) -> None:
         self.states.append(drill)
 
 
-class Steps:
+class DrillHarness:
     """A drill whose steps do what a test wants: `behaviour[step]` runs in the place of the step."""
 
-    def __init__(self, location: str, behaviour: dict[DrillStep, Behaviour], limits: TimeLimits = SOON) -> None:
+    def __init__(
+        self, location: str, behaviour: dict[DrillStep, Behaviour], limits: DrillTimeouts = SHORT_TIMEOUTS
+    ) -> None:
         self.behaviour = behaviour
         self.begun: list[DrillStep] = []
         self.cluster = FakeTemporaryCluster()
         self.cluster._called = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
-        self.recorded = Recorded()
-        self.known = new_threads().known
+        self.recorded = FakeRecorder()
+        self.known_repositories = new_threads().known_repositories
         loop = asyncio.get_running_loop()
         self.running = RunningDrill(
             Drill(id="d1", repository=location, snapshot_id="s1", started_ms=1_700_000_000_000),
@@ -65,7 +69,7 @@ class Steps:
             repositories=self,  # type: ignore[arg-type]
             cluster=self.cluster,  # type: ignore[arg-type]
             # The wall clock runs backwards: nothing may depend on it.
-            clock=lambda: Moment(int(loop.time() * 1000), 1_700_000_000_000 - int(loop.time())),
+            clock=lambda: ClockReading(int(loop.time() * 1000), 1_700_000_000_000 - int(loop.time())),
             recorder=self.recorded,  # type: ignore[arg-type]
         )
 
@@ -74,11 +78,11 @@ class Steps:
         if step in self.behaviour:
             await self.behaviour[step](self)
 
-    async def manifest(self, location: str, snapshot_id: str) -> Any:
+    async def find_manifest(self, location: str, snapshot_id: str) -> Any:
         await self.perform(DrillStep.CHOOSE)
-        return open_repository(location).find(snapshot_id)
+        return open_repository(location).find_snapshot(snapshot_id)
 
-    async def put_drill(self, _location: str, record: DrillRecord) -> None:
+    async def put_drill_record(self, _location: str, record: DrillRecord) -> None:
         await self.perform(DrillStep.RECORD)
         self.records.append(record)
 
@@ -87,27 +91,27 @@ class Steps:
         return self.running.drill
 
 
-async def fails(_: Steps) -> None:
+async def fails(_: DrillHarness) -> None:
     raise BROKEN
 
 
-async def is_damaged(_: Steps) -> None:
+async def is_damaged(_: DrillHarness) -> None:
     raise DAMAGED
 
 
-async def ends_its_process(_: Steps) -> None:
+async def ends_its_process(_: DrillHarness) -> None:
     raise ProcessFailed("its process was ended by signal 9")
 
 
-async def has_a_bug(_: Steps) -> None:
+async def has_a_bug(_: DrillHarness) -> None:
     raise KeyError("bug")
 
 
-async def hangs(_: Steps) -> None:
+async def hangs(_: DrillHarness) -> None:
     await asyncio.Event().wait()
 
 
-async def is_interrupted(steps: Steps) -> None:
+async def is_interrupted(steps: DrillHarness) -> None:
     steps.running.interrupt(BROKEN)
     await asyncio.sleep(0.002)
 
@@ -126,10 +130,10 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @in_virtual_time
 async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: str) -> None:
-    steps = Steps(location, {}, TimeLimits())
+    steps = DrillHarness(location, {}, DrillTimeouts())
     drill = await steps.run()
     assert steps.begun == STEPS
-    assert (drill.outcome, drill.step, drill.failure) == (Outcome.VERIFIED, DrillStep.DONE, None)
+    assert (drill.outcome, drill.step, drill.failure) == (DrillOutcome.VERIFIED, DrillStep.DONE, None)
     assert [step for step, _ in drill.parts] == STEPS
     assert (drill.records, drill.index_entries, drill.links, drill.dangling_links) == (10, 3, 4, 1)
     assert drill.ended_ms >= drill.started_ms
@@ -155,16 +159,16 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
 async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
     location: str, at: DrillStep, how: Behaviour, error: type[errors.QuiesceError]
 ) -> None:
-    steps = Steps(location, {at: how})
+    steps = DrillHarness(location, {at: how})
     drill = await steps.run()
     assert steps.begun[-1] is DrillStep.CLEAN
     assert steps.begun.count(DrillStep.CLEAN) == 1
     if at is DrillStep.CLEAN:
         # Leftover files prove nothing about the snapshot.
-        assert drill.outcome is Outcome.VERIFIED
+        assert drill.outcome is DrillOutcome.VERIFIED
         return
-    assert drill.outcome is Outcome.FAILED
-    assert type(drill.error()) is error
+    assert drill.outcome is DrillOutcome.FAILED
+    assert type(drill.get_error()) is error
     # Only damage that the restore has met is the fault of the snapshot, and is recorded beside it.
     rejected = at is DrillStep.RESTORE and how is is_damaged
     assert (DrillStep.RECORD in steps.begun) is (rejected or at is DrillStep.RECORD)
@@ -173,10 +177,10 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
 @pytest.mark.parametrize("at", STEPS)
 @in_virtual_time
 async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, at: DrillStep) -> None:
-    steps = Steps(location, {at: is_interrupted}, TimeLimits())
+    steps = DrillHarness(location, {at: is_interrupted}, DrillTimeouts())
     drill = await steps.run()
     decided = at in (DrillStep.RECORD, DrillStep.CLEAN)
-    assert drill.outcome is (Outcome.VERIFIED if decided else Outcome.INTERRUPTED)
+    assert drill.outcome is (DrillOutcome.VERIFIED if decided else DrillOutcome.INTERRUPTED)
     assert steps.begun[-1] is DrillStep.CLEAN
     assert (DrillStep.RECORD in steps.begun) is decided
 
@@ -193,15 +197,15 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
     ],
 )
 @in_virtual_time
-async def test_a_difference_from_the_snapshot_is_recorded_beside_it(
+async def test_mismatch_is_recorded_in_repository(
     location: str, counts: dict[str, int], check: dict[str, Any], text: str
 ) -> None:
-    steps = Steps(location, {}, TimeLimits())
+    steps = DrillHarness(location, {}, DrillTimeouts())
     steps.cluster.counts = counts
     steps.cluster.check_result = replace(steps.cluster.check_result, **check)
     drill = await steps.run()
-    assert (drill.outcome, [record.verified for record in steps.records]) == (Outcome.FAILED, [False])
-    error = drill.error()
+    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False])
+    error = drill.get_error()
     assert isinstance(error, errors.DrillFailed)
     assert text in error.message()
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
@@ -209,35 +213,35 @@ async def test_a_difference_from_the_snapshot_is_recorded_beside_it(
 
 @pytest.mark.parametrize("error", [errors.IndexNotRestored(index="A.k"), errors.DatabaseNotRestored(databases="a")])
 async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, error: errors.QuiesceError) -> None:
-    async def refuses(_: Steps) -> None:
+    async def refuses(_: DrillHarness) -> None:
         raise error
 
-    steps = Steps(location, {DrillStep.RESTORE: refuses}, TimeLimits())
+    steps = DrillHarness(location, {DrillStep.RESTORE: refuses}, DrillTimeouts())
     drill = await steps.run()
-    assert (drill.outcome, [record.verified for record in steps.records]) == (Outcome.FAILED, [False])
-    assert type(drill.error()) is type(error)
+    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False])
+    assert type(drill.get_error()) is type(error)
 
 
 def test_dangling_links_are_no_failure() -> None:
-    found = CheckResult("c0ffee", {"people": 10}, links=3, dangling_links=1_000)
-    assert compare_check("c0ffee", {"people": 10}, found) == ""
+    found = DrillCheckResult("c0ffee", {"people": 10}, links=3, dangling_links=1_000)
+    assert find_check_mismatch("c0ffee", {"people": 10}, found) == ""
 
 
 @in_virtual_time
 async def test_a_step_may_take_any_time_while_it_makes_progress(location: str) -> None:
-    async def moves(steps: Steps) -> None:
+    async def moves(steps: DrillHarness) -> None:
         for done in range(10):
-            steps.running._advance(done, 10)
+            steps.running._report_progress(done, 10)
             await asyncio.sleep(0.05)
 
-    limits = TimeLimits(stall_ms=200)
-    assert (await Steps(location, {DrillStep.RESTORE: moves}, limits).run()).outcome is Outcome.VERIFIED
+    limits = DrillTimeouts(stall_ms=200)
+    assert (await DrillHarness(location, {DrillStep.RESTORE: moves}, limits).run()).outcome is DrillOutcome.VERIFIED
 
 
 @in_virtual_time
 async def test_a_cancelled_drill_removes_its_cluster(location: str) -> None:
     for at in (DrillStep.RESTORE, DrillStep.CLEAN):
-        steps = Steps(location, {at: hangs}, TimeLimits())
+        steps = DrillHarness(location, {at: hangs}, DrillTimeouts())
         task = asyncio.create_task(steps.run())
         while at not in steps.begun:  # noqa: ASYNC110 - nothing signals it
             await asyncio.sleep(0.01)
@@ -254,12 +258,12 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
     location: str, behaviour: dict[DrillStep, Behaviour]
 ) -> None:
     async def run() -> None:
-        steps = Steps(location, behaviour)
+        steps = DrillHarness(location, behaviour)
         drill = await steps.run()
         assert not drill.running
         assert steps.begun[-1] is DrillStep.CLEAN
         assert len(steps.begun) == len(set(steps.begun))
-        if drill.outcome is Outcome.VERIFIED:
+        if drill.outcome is DrillOutcome.VERIFIED:
             assert steps.begun == STEPS
             assert all(how is is_interrupted for step, how in behaviour.items() if step is not DrillStep.CLEAN)
         else:
@@ -268,61 +272,61 @@ def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(
     asyncio.run(run())
 
 
-def test_what_is_left_is_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_leftover_drill_directories_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "drills"
-    assert Scratch(path).clean() == []
+    assert ScratchDirectory(path).remove_leftovers() == []
     assert not path.exists(), "looking makes no directory"
-    scratch = Scratch(path)
-    first = scratch.new()
+    scratch = ScratchDirectory(path)
+    first = scratch.create_drill_directory()
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
     (first / "node").mkdir()
     (first / "node" / "file").write_bytes(b"x")
     (path / "mine.txt").touch()
     (path / "drill-link").symlink_to(tmp_path)
-    second = scratch.new()
+    second = scratch.create_drill_directory()
     assert not first.exists()
     scratch.remove(second)
     scratch.remove(second)
     assert sorted(entry.name for entry in path.iterdir()) == ["drill-link", "drills.lock", "mine.txt"]
 
 
-def test_a_directory_of_another_coordinator_is_left_alone(tmp_path: Path) -> None:
-    one, other = Scratch(tmp_path / "drills"), Scratch(tmp_path / "drills")
-    under_way = one.new()
+def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) -> None:
+    one, other = ScratchDirectory(tmp_path / "drills"), ScratchDirectory(tmp_path / "drills")
+    under_way = one.create_drill_directory()
     with pytest.raises(DirectoryInUse):
-        other.clean()
+        other.remove_leftovers()
     with pytest.raises(DirectoryInUse):
-        other.new()
+        other.create_drill_directory()
     assert under_way.exists()
     # As when its process ends.
     assert one._lock is not None
     one._lock.close()
-    assert other.clean() == [under_way.name]
+    assert other.remove_leftovers() == [under_way.name]
 
 
-def test_a_path_that_leads_elsewhere_is_refused(tmp_path: Path) -> None:
+def test_symlinked_scratch_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "drills").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(FileUnusable):
-        Scratch(tmp_path / "drills").new()
+        ScratchDirectory(tmp_path / "drills").create_drill_directory()
     (tmp_path / "file").touch()
     with pytest.raises(FileUnusable):
-        Scratch(tmp_path / "file").new()
+        ScratchDirectory(tmp_path / "file").create_drill_directory()
 
 
-def test_coordinators_on_one_machine_have_directories_of_their_own() -> None:
-    assert default_drill_directory("127.0.0.1:7100") != default_drill_directory("127.0.0.1:7200")
-    assert str(os.geteuid()) in default_drill_directory("[::1]:7100").name
+def test_coordinators_on_one_machine_use_separate_directories() -> None:
+    assert get_default_drill_directory("127.0.0.1:7100") != get_default_drill_directory("127.0.0.1:7200")
+    assert str(os.geteuid()) in get_default_drill_directory("[::1]:7100").name
 
 
 @in_virtual_time
-async def test_what_does_not_fit_is_refused_before_anything_is_written(tmp_path: Path) -> None:
-    scratch = Scratch(tmp_path / "drills")
+async def test_insufficient_free_space_is_rejected_before_writing(tmp_path: Path) -> None:
+    scratch = ScratchDirectory(tmp_path / "drills")
     cluster = TemporaryCluster(scratch, idle_s=1)
     location = new_repository(tmp_path)
     put_snapshot(location, "s1")
     manifest = open_repository(location).read_manifest("s1")
-    totals = msgspec.structs.replace(manifest.totals, bytes_raw=scratch.free())
+    totals = msgspec.structs.replace(manifest.totals, bytes_raw=scratch.measure_free_bytes())
     with pytest.raises(NoSpaceForDrill) as refused:
         await cluster.start(msgspec.structs.replace(manifest, totals=totals))
     assert refused.value.fields["snapshot_id"] == "s1"
@@ -332,4 +336,4 @@ async def test_what_does_not_fit_is_refused_before_anything_is_written(tmp_path:
 
 def test_a_free_port_can_be_listened_on() -> None:
     with socket.socket() as listening:
-        listening.bind(("127.0.0.1", free_port()))
+        listening.bind(("127.0.0.1", find_free_port()))

@@ -10,21 +10,21 @@ from typing import Any
 
 import pytest
 
-from coordinator.snapshots import RetentionService
+from coordinator.snapshots.service import RetentionService
 from quiesce.errors import LastSnapshot, NotAllowed, QuiesceError
-from quiesce.repository import notes, open_repository, storage
-from quiesce.repository.removal import pin
-from quiesce.repository.repository import objects_of
-from quiesce.rpc.access import CALLER, ROLES, Caller, needed_right
 from quiesce.text import DAY_MS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_PURGER
 from quiesce.v1.retention_pb2 import ApplyRetentionRequest, CollectGarbageRequest
 from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest, UnpinSnapshotRequest
+from quiesce_core.repository import markers, open_repository, storage
+from quiesce_core.repository.removal import pin_snapshot
+from quiesce_core.repository.repository import list_snapshot_objects
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
 from tests.unit.coordinator.fakes import FakeCluster, make_snapshots_service, new_repository
 from tests.unit.coordinator.retention.test_retention import HOUR, START, Coordinator
 
-ADMIN = Caller("admin", ROLES[ROLE_ADMIN])
-PURGER = Caller("purger", ROLES[ROLE_ADMIN] | ROLES[ROLE_PURGER])
+ADMIN = Caller("admin", ROLE_RIGHTS[ROLE_ADMIN])
+PURGER = Caller("purger", ROLE_RIGHTS[ROLE_ADMIN] | ROLE_RIGHTS[ROLE_PURGER])
 
 
 @pytest.fixture
@@ -34,11 +34,11 @@ def coordinator(tmp_path: Path) -> Coordinator:
 
 async def call(coordinator: Coordinator, caller: Caller, method: str, request: Any) -> Any:
     """Call a handler as the guard of a server does."""
-    caller.check(request, needed_right(f"/quiesce.v1.{method}"))
+    caller.authorize_request(request, get_required_right(f"/quiesce.v1.{method}"))
     service, name = method.split("/")
     services = {
         "Snapshots": make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms),
-        "Retention": RetentionService(keeper=coordinator.keeper, locate=lambda _: coordinator.repository),
+        "Retention": RetentionService(pruner=coordinator.keeper, locate=lambda _: coordinator.repository),
     }
     token = CALLER.set(caller)
     try:
@@ -72,8 +72,10 @@ async def test_a_snapshot_that_may_be_the_last_needs_purge(coordinator: Coordina
     for snapshot_id in ("good", "damaged", "unreadable"):
         coordinator.snapshot(snapshot_id, START, policy="")
     repository = open_repository(coordinator.repository)
-    (Path(coordinator.repository) / storage.manifest("unreadable")).write_bytes(b"?")
-    notes.set_damaged(repository.objects, objects_of(repository.read_manifest("damaged")), (), START)
+    (Path(coordinator.repository) / storage.format_manifest_name("unreadable")).write_bytes(b"?")
+    markers.update_damaged_objects(
+        repository.objects, list_snapshot_objects(repository.read_manifest("damaged")), (), START
+    )
     for snapshot_id in ("good", "unreadable"):
         with pytest.raises(NotAllowed, match="purge"):
             await delete(coordinator, ADMIN, snapshot_id, force=True)
@@ -95,7 +97,7 @@ async def test_concurrent_calls_without_purge_leave_pinned_and_last_snapshots(
     for number, snapshot_id in enumerate(snapshot_ids):
         coordinator.snapshot(snapshot_id, START + number * HOUR, chance.choice(["", "nightly"]))
     coordinator.snapshot("pinned", START, complete=False)
-    pin(open_repository(coordinator.repository), "pinned", "legal hold", by="admin", now_ms=START)
+    pin_snapshot(open_repository(coordinator.repository), "pinned", "legal hold", owner="admin", now_ms=START)
     await coordinator.add(within_ms=1)
     coordinator.time_ms += DAY_MS
     calls: list[tuple[str, Any]] = [("Retention/Apply", ApplyRetentionRequest(policy="nightly"))]

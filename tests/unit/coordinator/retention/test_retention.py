@@ -16,23 +16,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.copies import copied
-from coordinator.retention.keeper import DAY_MS, OtherSites, SnapshotOwner, StillPromised, carry_out
-from coordinator.retention.planning import Kept, plan
-from coordinator.schedule.policies import BackupPolicy, CopyState, PolicyRuns, Rules, RunKind, Spec
+from coordinator.retention.planning import RetentionCandidate, plan_retention
+from coordinator.retention.pruner import DAY_MS, CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
+from coordinator.schedule.policies import (
+    BackupPolicy,
+    BackupPolicySpec,
+    CopyState,
+    PolicyRuns,
+    RetentionSettings,
+    RunKind,
+)
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.schedule.timetable import Timetable
-from coordinator.snapshots import RETENTION_SERVICE, RetentionService
+from coordinator.snapshots.copier import record_copy_success
+from coordinator.snapshots.service import RETENTION_SERVICE, RetentionService
 from quiesce import errors
 from quiesce.client import Retention, Snapshots
 from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
-from quiesce.repository import Repository, open_repository
-from quiesce.repository.removal import held, pin
 from quiesce.rpc import open_server
-from quiesce.snapshot import ManifestPosition, decode_manifest
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
-from tests.unit.coordinator.fakes import FakeCluster, draft, make_keeper, make_snapshots_service, new_repository
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
+from quiesce_core.snapshot import ManifestPosition, decode_manifest
+from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_pruner, make_snapshots_service, new_repository
 from tests.waiting import until
 
 HOUR = 3_600_000
@@ -48,7 +55,7 @@ class Coordinator:
         self.policies = PolicyStore(cluster)
         # 0: the nodes do not report their clocks.
         self.cluster_time_ms = 0
-        self.keeper = make_keeper(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
+        self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
         self.snapshots: Snapshots
 
     def snapshot(
@@ -64,7 +71,7 @@ class Coordinator:
     ) -> None:
         """Publish a snapshot. The clock moves to its time."""
         self.time_ms = max(self.time_ms, at_ms)
-        made = decode_manifest(draft(repository or self.repository, snapshot_id, 2, 5))
+        made = decode_manifest(make_draft(repository or self.repository, snapshot_id, 2, 5))
         at = ManifestPosition(1, at_ms // 1_000, at_ms, 5)
         open_repository(repository or self.repository).publish_manifest(
             msgspec.structs.replace(
@@ -82,11 +89,11 @@ class Coordinator:
         return [manifest.snapshot_id for manifest in open_repository(self.repository).list_snapshots()]
 
     async def add(self, name: str = "nightly", **rules: int) -> None:
-        spec = Spec(name, every_ms=HOUR, retention=Rules(**rules))
-        await self.policies.add(BackupPolicy.new(spec, START))
+        spec = BackupPolicySpec(name, every_ms=HOUR, retention=RetentionSettings(**rules))
+        await self.policies.add_policy(BackupPolicy.from_spec(spec, START))
 
     async def events(self, name: str = "nightly") -> list[str]:
-        return [event.text for event in (await self.policies.find(name)).value.events]
+        return [event.text for event in (await self.policies.find_policy(name)).value.events]
 
 
 @pytest.fixture
@@ -94,7 +101,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Retention]
     coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
     server = open_server("127.0.0.1:0")
     retention_pb2_grpc.add_RetentionServicer_to_server(
-        RetentionService(keeper=coordinator.keeper, locate=lambda name: name or coordinator.repository), server.grpc
+        RetentionService(pruner=coordinator.keeper, locate=lambda name: name or coordinator.repository), server.grpc
     )
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
@@ -105,7 +112,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Retention]
     await server.stop(0)
 
 
-async def test_what_a_policy_lets_go_goes_and_nothing_else(running: tuple[Coordinator, Retention]) -> None:
+async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple[Coordinator, Retention]) -> None:
     coordinator, client = running
     await coordinator.add(last=2)
     for number in range(5):
@@ -142,16 +149,18 @@ async def test_what_a_policy_lets_go_goes_and_nothing_else(running: tuple[Coordi
     assert list((await client.apply("nightly")).removed) == ["s1"]
 
 
-async def test_each_repository_of_a_policy_is_seen_to_also_where_another_fails(
+async def test_failing_repository_does_not_block_retention_in_others(
     running: tuple[Coordinator, Retention], tmp_path: Path
 ) -> None:
     coordinator, client = running
     (tmp_path / "off-site").mkdir()
     second = new_repository(tmp_path / "off-site")
-    spec = Spec("nightly", every_ms=HOUR, retention=Rules(last=1), repositories=("", "/nowhere", second, "/new"))
+    spec = BackupPolicySpec(
+        "nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=("", "/nowhere", second, "/new")
+    )
     # Nothing was copied to the last one yet, so nothing is missing there.
     states = (CopyState("/nowhere", "far2", START), CopyState(second, "far2", START), CopyState("/new", "", START))
-    await coordinator.policies.add(replace(BackupPolicy.new(spec, START), copies=states))
+    await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=states))
     for number in range(3):
         coordinator.snapshot(f"near{number}", START + number * HOUR)
         coordinator.snapshot(f"far{number}", START + number * HOUR, repository=second)
@@ -159,7 +168,7 @@ async def test_each_repository_of_a_policy_is_seen_to_also_where_another_fails(
         await client.apply("nightly")
     assert coordinator.snapshot_ids() == ["near2"]
     assert [one.snapshot_id for one in open_repository(second).list_snapshots()] == ["far2"]
-    assert not (await coordinator.policies.find("nightly")).value.retained_ms, "it is tried again"
+    assert not (await coordinator.policies.find_policy("nightly")).value.retained_ms, "it is tried again"
 
 
 async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordinator, Retention]) -> None:
@@ -173,9 +182,9 @@ async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordin
 async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
     """Add a policy that keeps one snapshot, and has copied `s0` of `s0` to `s2`. Return the address of the copies."""
     offsite = new_repository(directory / "offsite")
-    spec = Spec("nightly", every_ms=HOUR, retention=Rules(last=1), repositories=("", offsite))
+    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=("", offsite))
     state = CopyState(offsite, "s0", START // 1_000)
-    await coordinator.policies.add(replace(BackupPolicy.new(spec, START), copies=(state,)))
+    await coordinator.policies.add_policy(replace(BackupPolicy.from_spec(spec, START), copies=(state,)))
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     coordinator.snapshot("s0", START, repository=offsite)
@@ -188,8 +197,8 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, Retention]
     assert (await client.apply("nightly")).removed == ["s0"]
     assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).decision.reasons[0]
     done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
-    await coordinator.policies.change("nightly", lambda policy: copied(policy, done, 2))
-    await coordinator.keeper.look()
+    await coordinator.policies.update_policy("nightly", lambda policy: record_copy_success(policy, done, 2))
+    await coordinator.keeper.run_due_retention()
     assert coordinator.snapshot_ids() == ["s2"]
 
 
@@ -211,7 +220,7 @@ async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, Retention], 
     assert not (await client.apply("nightly")).removed
     await coordinator.snapshots.unpin("s0")
     await client.apply("nightly")
-    assert open_repository(offsite).snapshot_ids() == {"s2"}
+    assert open_repository(offsite).list_snapshot_ids() == {"s2"}
 
 
 @pytest.mark.parametrize("is_pinned_directly", [False, True])
@@ -222,14 +231,14 @@ async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
     offsite = await add_second_site(coordinator, tmp_path)
     coordinator.snapshot("s2", START + 2 * HOUR, repository=offsite)
     if is_pinned_directly:
-        pin(open_repository(coordinator.repository), "s0", "legal hold", by="ann", now_ms=START)
+        pin_snapshot(open_repository(coordinator.repository), "s0", "legal hold", owner="ann", now_ms=START)
         await client.apply("nightly")
     else:
         await coordinator.snapshots.pin("s0", "legal hold")
     shutil.rmtree(coordinator.repository)
     open_repository(coordinator.repository, create=True)
     await client.apply("nightly")
-    assert open_repository(offsite).snapshot_ids() == {"s0", "s2"}
+    assert open_repository(offsite).list_snapshot_ids() == {"s0", "s2"}
     with pytest.raises(errors.SnapshotPinned, match="legal hold"):
         await coordinator.snapshots.delete("s0", repository=offsite)
     assert await coordinator.snapshots.unpin("s0", repository=offsite) == 1
@@ -258,7 +267,7 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     assert len(reads) < 5 * 30
 
 
-async def test_deleting_by_hand(running: tuple[Coordinator, Retention]) -> None:
+async def test_manual_snapshot_deletion(running: tuple[Coordinator, Retention]) -> None:
     coordinator, _ = running
     await coordinator.add(last=2)
     for number in range(3):
@@ -295,7 +304,9 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, R
     coordinator, _ = running
     coordinator.snapshot("s0", START, policy="")
     repository = open_repository(coordinator.repository)
-    with held(repository, "s0", "a restore", unprotected=pytest.fail, clock=lambda: coordinator.time_ms):
+    with pin_while_reading(
+        repository, "s0", "a restore", on_pin_failure=pytest.fail, clock=lambda: coordinator.time_ms
+    ):
         with pytest.raises(errors.SnapshotPinned, match="a restore"):
             await coordinator.snapshots.delete("s0", force=True)
         # Of no use against who reads it.
@@ -305,7 +316,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, R
     await coordinator.snapshots.delete("s0", force=True)
 
 
-async def test_a_damaged_snapshot_counts_for_nothing(running: tuple[Coordinator, Retention]) -> None:
+async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, Retention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
     coordinator.snapshot("good", START)
@@ -316,7 +327,7 @@ async def test_a_damaged_snapshot_counts_for_nothing(running: tuple[Coordinator,
     gone = msgspec.structs.replace(manifest, table=msgspec.structs.replace(manifest.table, digest="ab" * 32))
     with pytest.raises(errors.SnapshotObjectGone):
         open_repository(coordinator.repository).publish_manifest(gone)
-    from quiesce.snapshot import encode_manifest
+    from quiesce_core.snapshot import encode_manifest
 
     path.write_bytes(encode_manifest(gone))
     assert not (await client.apply("nightly")).removed
@@ -326,20 +337,22 @@ async def test_a_damaged_snapshot_counts_for_nothing(running: tuple[Coordinator,
     await coordinator.snapshots.delete("bad")
 
 
-async def test_what_has_become_promised_since_the_plan_stays(running: tuple[Coordinator, Retention]) -> None:
+async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordinator, Retention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
     coordinator.snapshot("old", START)
     coordinator.snapshot("new", START + HOUR)
     assert not (await client.plan("nightly"))[-1].keep
     await coordinator.snapshots.delete("new")
-    owner = SnapshotOwner("fake", "nightly", Rules(last=1))
-    with pytest.raises(StillPromised, match="last 1 of 1"):
-        carry_out(open_repository(coordinator.repository), owner, OtherSites(), "old", ["new"], START)
+    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1))
+    with pytest.raises(StillRetained, match="last 1 of 1"):
+        remove_expired_snapshot(
+            open_repository(coordinator.repository), owner, CopyConstraints(), "old", ["new"], START
+        )
     assert coordinator.snapshot_ids() == ["old"]
 
 
-async def test_it_is_carried_out_after_each_success_and_once_a_day(running: tuple[Coordinator, Retention]) -> None:
+async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordinator, Retention]) -> None:
     coordinator, _ = running
     await coordinator.add(last=1)
     await coordinator.add("all")
@@ -358,7 +371,7 @@ async def test_it_is_carried_out_after_each_success_and_once_a_day(running: tupl
         coordinator.keeper.wake()
         await asyncio.sleep(0.2)
         assert "s1" in coordinator.snapshot_ids(), "nothing was due"
-        await coordinator.policies.change(
+        await coordinator.policies.update_policy(
             "nightly", lambda one: one.with_runs(RunKind.BACKUP, last_success_ms=coordinator.time_ms + 1)
         )
         coordinator.keeper.wake()
@@ -369,30 +382,30 @@ async def test_it_is_carried_out_after_each_success_and_once_a_day(running: tupl
             await task
 
 
-def files(directory: str) -> set[Path]:
+def list_files(directory: str) -> set[Path]:
     return set(Path(directory).rglob("*"))
 
 
 async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
     coordinator, _ = running
     elsewhere = new_repository(tmp_path / "elsewhere")
-    spec = Spec("nightly", every_ms=HOUR, retention=Rules(last=1), repositories=(elsewhere,))
+    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=(elsewhere,))
     paused = Timetable(decided_ms=START, paused=True)
-    await coordinator.policies.add(BackupPolicy(spec, PolicyRuns(paused)))
+    await coordinator.policies.add_policy(BackupPolicy(spec, PolicyRuns(paused)))
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number, repository=elsewhere)
-    before = files(elsewhere)
+    before = list_files(elsewhere)
     coordinator.time_ms += 3 * DAY_MS
-    await coordinator.keeper.look()
-    assert files(elsewhere) == before
-    await coordinator.policies.change(
+    await coordinator.keeper.run_due_retention()
+    assert list_files(elsewhere) == before
+    await coordinator.policies.update_policy(
         "nightly", lambda policy: policy.with_runs(RunKind.BACKUP, table=paused.resume(START))
     )
-    await coordinator.keeper.look()
+    await coordinator.keeper.run_due_retention()
     assert [one.snapshot_id for one in open_repository(elsewhere).list_snapshots()] == ["s2"]
 
 
-async def test_garbage_waits_for_its_time(running: tuple[Coordinator, Retention]) -> None:
+async def test_garbage_is_kept_for_grace_period(running: tuple[Coordinator, Retention]) -> None:
     coordinator, client = running
     coordinator.snapshot("s0", START, policy="")
     await coordinator.snapshots.delete("s0", force=True)
@@ -411,133 +424,160 @@ DAY = 24 * HOUR
 NOW = int(datetime(2026, 11, 23, 12, tzinfo=ZoneInfo("UTC")).timestamp() * 1000)
 
 
-def every(step_ms: int, count: int) -> list[Kept]:
+def make_regular_snapshots(step_ms: int, count: int) -> list[RetentionCandidate]:
     """The newest is named 0."""
-    return [Kept(str(n), NOW - n * step_ms) for n in range(count)]
+    return [RetentionCandidate(str(n), NOW - n * step_ms) for n in range(count)]
 
 
-def kept(snapshots, rules, pins=None) -> set[str]:
-    return {one.snapshot_id for one in plan(snapshots, rules, pins or {}, NOW) if one.keep}
+def plan_kept_ids(snapshots, rules, pins=None) -> set[str]:
+    return {one.snapshot_id for one in plan_retention(snapshots, rules, pins or {}, NOW) if one.keep}
 
 
-def test_the_last_few_stay():
-    assert kept(every(HOUR, 10), Rules(last=3)) == {"0", "1", "2"}
+def test_keep_last_keeps_newest_snapshots():
+    assert plan_kept_ids(make_regular_snapshots(HOUR, 10), RetentionSettings(last=3)) == {"0", "1", "2"}
 
 
 def test_the_last_snapshot_of_each_day_stays():
     # At noon: the days before have 24 each, and their last is at 23:00.
-    assert kept(every(HOUR, 100), Rules(daily=3)) == {"0", "13", "37"}
+    assert plan_kept_ids(make_regular_snapshots(HOUR, 100), RetentionSettings(daily=3)) == {"0", "13", "37"}
 
 
 def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
     some, two = frozenset({"shop"}), frozenset({"shop", "crm"})
     snapshots = [
-        Kept("4", NOW, databases=some),
-        Kept("3", NOW - HOUR, databases=some),
-        Kept("2", NOW - 2 * HOUR, databases=two),
-        Kept("1", NOW - 3 * HOUR),
-        Kept("0", NOW - 4 * HOUR),
+        RetentionCandidate("4", NOW, databases=some),
+        RetentionCandidate("3", NOW - HOUR, databases=some),
+        RetentionCandidate("2", NOW - 2 * HOUR, databases=two),
+        RetentionCandidate("1", NOW - 3 * HOUR),
+        RetentionCandidate("0", NOW - 4 * HOUR),
     ]
-    assert kept(snapshots, Rules(last=1)) == {"4", "2", "1"}
+    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"4", "2", "1"}
     # Those of all replace those of one.
-    assert kept([Kept("new", NOW + 1), *snapshots], Rules(last=1)) == {"new"}
-    verified = [*snapshots[:4], Kept("0", NOW - 4 * HOUR, verified_ms=1)]
-    assert kept(verified, Rules(last=1)) == {"4", "2", "1", "0"}
+    assert plan_kept_ids([RetentionCandidate("new", NOW + 1), *snapshots], RetentionSettings(last=1)) == {"new"}
+    verified = [*snapshots[:4], RetentionCandidate("0", NOW - 4 * HOUR, verified_ms=1)]
+    assert plan_kept_ids(verified, RetentionSettings(last=1)) == {"4", "2", "1", "0"}
 
 
 def test_days_without_a_snapshot_do_not_count():
-    snapshots = [Kept("new", NOW), Kept("old", NOW - 400 * DAY), Kept("older", NOW - 800 * DAY)]
-    assert kept(snapshots, Rules(daily=2)) == {"new", "old"}
+    snapshots = [
+        RetentionCandidate("new", NOW),
+        RetentionCandidate("old", NOW - 400 * DAY),
+        RetentionCandidate("older", NOW - 800 * DAY),
+    ]
+    assert plan_kept_ids(snapshots, RetentionSettings(daily=2)) == {"new", "old"}
 
 
-def test_periods_go_by_the_clock_of_the_zone():
+def test_periods_use_policy_time_zone():
     at = [int(datetime(2026, 5, 1, hour, tzinfo=ZoneInfo("UTC")).timestamp() * 1000) for hour in (21, 23)]
-    snapshots = [Kept("evening", at[0]), Kept("night", at[1])]
-    assert kept(snapshots, Rules(daily=5)) == {"night"}
-    assert kept(snapshots, Rules(daily=5, zone="Europe/Berlin")) == {"evening", "night"}
+    snapshots = [RetentionCandidate("evening", at[0]), RetentionCandidate("night", at[1])]
+    assert plan_kept_ids(snapshots, RetentionSettings(daily=5)) == {"night"}
+    assert plan_kept_ids(snapshots, RetentionSettings(daily=5, zone="Europe/Berlin")) == {"evening", "night"}
 
 
 def test_weeks_are_those_of_the_iso_calendar():
     # A Sunday, and the Monday after it, around a new year.
     sunday = int(datetime(2021, 1, 3, 1, tzinfo=ZoneInfo("UTC")).timestamp() * 1000)
-    snapshots = [Kept("friday", sunday - 2 * DAY), Kept("sunday", sunday), Kept("monday", sunday + DAY)]
-    assert kept(snapshots, Rules(weekly=5)) == {"sunday", "monday"}
+    snapshots = [
+        RetentionCandidate("friday", sunday - 2 * DAY),
+        RetentionCandidate("sunday", sunday),
+        RetentionCandidate("monday", sunday + DAY),
+    ]
+    assert plan_kept_ids(snapshots, RetentionSettings(weekly=5)) == {"sunday", "monday"}
 
 
-def test_the_hour_that_comes_twice_is_two_hours():
+def test_repeated_dst_hour_counts_as_two_periods():
     first = int(datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")).timestamp() * 1000)
-    snapshots = [Kept("summer", first), Kept("winter", first + HOUR)]
-    assert kept(snapshots, Rules(hourly=5, zone="Europe/Berlin")) == {"summer", "winter"}
+    snapshots = [RetentionCandidate("summer", first), RetentionCandidate("winter", first + HOUR)]
+    assert plan_kept_ids(snapshots, RetentionSettings(hourly=5, zone="Europe/Berlin")) == {"summer", "winter"}
 
 
-def test_everything_within_a_time_stays_and_what_is_from_the_future_too():
-    snapshots = [Kept("future", NOW + DAY), *every(HOUR, 10)]
-    assert kept(snapshots, Rules(within_ms=3 * HOUR)) == {"future", "0", "1", "2"}
+def test_keep_within_keeps_recent_and_future_snapshots():
+    snapshots = [RetentionCandidate("future", NOW + DAY), *make_regular_snapshots(HOUR, 10)]
+    assert plan_kept_ids(snapshots, RetentionSettings(within_ms=3 * HOUR)) == {"future", "0", "1", "2"}
 
 
 def test_a_snapshot_from_the_future_stays_and_replaces_none():
-    snapshots = [Kept("future", NOW + 400 * DAY), *every(DAY, 3)]
-    assert kept(snapshots, Rules(last=1)) == kept(snapshots, Rules(daily=1)) == {"future", "0"}
+    snapshots = [RetentionCandidate("future", NOW + 400 * DAY), *make_regular_snapshots(DAY, 3)]
+    assert (
+        plan_kept_ids(snapshots, RetentionSettings(last=1))
+        == plan_kept_ids(snapshots, RetentionSettings(daily=1))
+        == {"future", "0"}
+    )
 
 
 def test_the_last_snapshot_of_the_log_stays_if_the_clocks_were_behind():
     snapshots = [
-        Kept("newest", NOW - 400 * DAY, log_index=9),
-        Kept("b", NOW, log_index=8),
-        Kept("a", NOW - DAY, log_index=7),
+        RetentionCandidate("newest", NOW - 400 * DAY, log_index=9),
+        RetentionCandidate("b", NOW, log_index=8),
+        RetentionCandidate("a", NOW - DAY, log_index=7),
     ]
-    assert kept(snapshots, Rules(last=1)) == kept(snapshots, Rules(within_ms=HOUR)) == {"newest", "b"}
+    assert (
+        plan_kept_ids(snapshots, RetentionSettings(last=1))
+        == plan_kept_ids(snapshots, RetentionSettings(within_ms=HOUR))
+        == {"newest", "b"}
+    )
 
 
 def test_manual_runs_stay_until_the_next_scheduled_backup():
-    snapshots = [Kept("good", NOW - 2 * HOUR, manual=True), Kept("bad", NOW - HOUR, manual=True)]
-    assert kept(snapshots, Rules(daily=14)) == {"good", "bad"}
-    assert kept([*snapshots, Kept("scheduled", NOW)], Rules(daily=14)) == {"scheduled"}
-    assert kept(snapshots, Rules(last=1)) == {"bad"}
+    snapshots = [
+        RetentionCandidate("good", NOW - 2 * HOUR, manual=True),
+        RetentionCandidate("bad", NOW - HOUR, manual=True),
+    ]
+    assert plan_kept_ids(snapshots, RetentionSettings(daily=14)) == {"good", "bad"}
+    assert plan_kept_ids([*snapshots, RetentionCandidate("scheduled", NOW)], RetentionSettings(daily=14)) == {
+        "scheduled"
+    }
+    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"bad"}
 
 
-def test_a_pin_keeps_and_says_why():
-    decisions = plan(every(HOUR, 5), Rules(last=1), {"4": "before the migration"}, NOW)
+def test_pin_keeps_snapshot_with_reason():
+    decisions = plan_retention(
+        make_regular_snapshots(HOUR, 5), RetentionSettings(last=1), {"4": "before the migration"}, NOW
+    )
     assert decisions[4].keep
     assert decisions[4].reasons == ("pinned: before the migration",)
     assert decisions[3].reasons == ("no rule of the policy keeps it",)
 
 
-def test_every_reason_is_given():
-    (first, *_) = plan(every(DAY, 3), Rules(last=1, daily=2, monthly=1), {}, NOW)
+def test_decision_lists_all_reasons():
+    (first, *_) = plan_retention(make_regular_snapshots(DAY, 3), RetentionSettings(last=1, daily=2, monthly=1), {}, NOW)
     assert first.reasons == ("last 1 of 1", "daily 1 of 2", "monthly 1 of 1")
 
 
-def test_without_rules_all_stay():
-    assert len(kept(every(DAY, 50), Rules())) == 50
+def test_no_rules_keep_all_snapshots():
+    assert len(plan_kept_ids(make_regular_snapshots(DAY, 50), RetentionSettings())) == 50
 
 
-def test_the_minimum_stays_though_all_are_old():
-    old = [Kept(str(n), NOW - 1000 * DAY - n) for n in range(5)]
-    assert kept(old, Rules(within_ms=DAY, minimum=2)) == {"0", "1"}
+def test_minimum_is_kept_even_if_all_are_old():
+    old = [RetentionCandidate(str(n), NOW - 1000 * DAY - n) for n in range(5)]
+    assert plan_kept_ids(old, RetentionSettings(within_ms=DAY, minimum=2)) == {"0", "1"}
 
 
 def test_the_newest_verified_snapshot_stays():
-    snapshots = [Kept("new", NOW), Kept("proven", NOW - 9 * DAY, NOW), Kept("long proven", NOW - 99 * DAY, NOW)]
-    assert kept(snapshots, Rules(last=1)) == {"new", "proven"}
+    snapshots = [
+        RetentionCandidate("new", NOW),
+        RetentionCandidate("proven", NOW - 9 * DAY, NOW),
+        RetentionCandidate("long proven", NOW - 99 * DAY, NOW),
+    ]
+    assert plan_kept_ids(snapshots, RetentionSettings(last=1)) == {"new", "proven"}
 
 
-def test_what_is_not_whole_stays_and_pushes_nothing_out():
-    snapshots = [Kept("bad", NOW, whole=False), *every(HOUR, 3)]
-    decisions = {one.snapshot_id: one for one in plan(snapshots, Rules(last=1), {}, NOW + 1)}
+def test_incomplete_snapshot_is_kept_and_displaces_none():
+    snapshots = [RetentionCandidate("bad", NOW, intact=False), *make_regular_snapshots(HOUR, 3)]
+    decisions = {one.snapshot_id: one for one in plan_retention(snapshots, RetentionSettings(last=1), {}, NOW + 1)}
     assert {name for name, one in decisions.items() if one.keep} == {"bad", "0"}
     assert decisions["bad"].reasons[0].startswith("it is damaged")
 
 
 @pytest.mark.parametrize("wrong", [{"last": -1}, {"minimum": 0}, {"within_ms": -5}])
-def test_rules_that_make_no_sense_are_refused(wrong):
+def test_invalid_rules_are_rejected(wrong):
     with pytest.raises(InvalidRequest, match=next(iter(wrong))):
-        Rules(**wrong)
+        RetentionSettings(**wrong)
 
 
 counts = st.integers(0, 5)
 rules = st.builds(
-    Rules, last=counts, hourly=counts, daily=counts, weekly=counts, monthly=counts, yearly=counts,
+    RetentionSettings, last=counts, hourly=counts, daily=counts, weekly=counts, monthly=counts, yearly=counts,
     within_ms=st.integers(0, 40 * DAY), minimum=st.integers(1, 4), zone=st.sampled_from(["UTC", "Europe/Berlin"]),
 )  # fmt: skip
 moments = st.lists(st.integers(NOW - 900 * DAY, NOW), max_size=60, unique=True)
@@ -545,29 +585,29 @@ moments = st.lists(st.integers(NOW - 900 * DAY, NOW), max_size=60, unique=True)
 
 @given(moments, moments, rules)
 def test_manual_runs_change_no_decision_about_scheduled_snapshots(scheduled_at, manual_at, promised):
-    scheduled = [Kept(f"s{n}", moment, verified_ms=n % 3) for n, moment in enumerate(scheduled_at)]
-    manual = [Kept(f"m{n}", moment, verified_ms=n % 3, manual=True) for n, moment in enumerate(manual_at)]
-    stay = kept([*scheduled, *manual], promised)
-    assert {snapshot_id for snapshot_id in stay if snapshot_id.startswith("s")} == kept(scheduled, promised)
+    scheduled = [RetentionCandidate(f"s{n}", moment, verified_ms=n % 3) for n, moment in enumerate(scheduled_at)]
+    manual = [RetentionCandidate(f"m{n}", moment, verified_ms=n % 3, manual=True) for n, moment in enumerate(manual_at)]
+    stay = plan_kept_ids([*scheduled, *manual], promised)
+    assert {snapshot_id for snapshot_id in stay if snapshot_id.startswith("s")} == plan_kept_ids(scheduled, promised)
 
 
 @given(moments, rules, st.data())
-def test_removing_what_may_go_changes_no_other_decision(at, promised, data):
+def test_removing_expired_snapshots_changes_no_other_decision(at, promised, data):
     """So a crash between two removals leaves what the plan wanted, and the plan made anew agrees."""
-    snapshots = [Kept(str(n), moment, manual=n % 3 == 0) for n, moment in enumerate(at)]
-    before = kept(snapshots, promised)
+    snapshots = [RetentionCandidate(str(n), moment, manual=n % 3 == 0) for n, moment in enumerate(at)]
+    before = plan_kept_ids(snapshots, promised)
     gone = (
         data.draw(st.sets(st.sampled_from(sorted({one.snapshot_id for one in snapshots} - before))))
         if len(before) < len(at)
         else set()
     )
-    assert kept([one for one in snapshots if one.snapshot_id not in gone], promised) == before
+    assert plan_kept_ids([one for one in snapshots if one.snapshot_id not in gone], promised) == before
 
 
 @given(moments, rules, st.integers(1, 30 * DAY))
-def test_what_was_let_go_is_not_missed_later(at, promised, later_ms):
+def test_expired_snapshot_is_not_needed_by_later_plan(at, promised, later_ms):
     """Applying the plan now and then again later keeps what applying it only later would have kept of the periods."""
-    snapshots = [Kept(str(n), moment) for n, moment in enumerate(at)]
-    now_kept = {one.snapshot_id for one in plan(snapshots, promised, {}, NOW) if one.keep}
-    alone = {one.snapshot_id for one in plan(snapshots, promised, {}, NOW + later_ms) if one.keep}
+    snapshots = [RetentionCandidate(str(n), moment) for n, moment in enumerate(at)]
+    now_kept = {one.snapshot_id for one in plan_retention(snapshots, promised, {}, NOW) if one.keep}
+    alone = {one.snapshot_id for one in plan_retention(snapshots, promised, {}, NOW + later_ms) if one.keep}
     assert alone <= now_kept

@@ -13,22 +13,22 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordinator.repositories import Repositories, locate
-from coordinator.schedule.policies import BackupPolicy, PolicyRuns, Spec
+from coordinator.repositories.access import Repositories, resolve_repository
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, PolicyRuns
 from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
-from coordinator.schedule.service import POLICIES_SERVICE, PoliciesService, policy_message, spec_of
-from coordinator.schedule.timetable import Missed, Overlap, Timetable
+from coordinator.schedule.service import POLICIES_SERVICE, PoliciesService, policy_to_message, spec_from_message
+from coordinator.schedule.timetable import MissedRunMode, OverlapMode, Timetable
 from quiesce import errors
 from quiesce.client import Policies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.rpc import open_server
-from quiesce.snapshot.manifest import PolicyDocument
 from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.database_pb2 import Database
+from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.unit.coordinator.drills.fakes import NoRuns
-from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, draft, new_repository, new_threads
+from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
 from tests.waiting import until
 
 MINUTE = 60_000
@@ -37,7 +37,7 @@ HOUR = 60 * MINUTE
 START = 1_795_000_000_000 // HOUR * HOUR
 
 
-def every(name: str = "hourly", **fields: object) -> policy_pb2.PolicySpec:
+def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.PolicySpec:
     retry_pause_ms = fields.pop("retry_pause_ms", 0)
     schedule = policy_pb2.Schedule(every_ms=HOUR, retry_pause_ms=retry_pause_ms, **fields)  # type: ignore[arg-type]
     return policy_pb2.PolicySpec(name=name, schedule=schedule)
@@ -48,7 +48,9 @@ class Coordinator:
 
     def __init__(self, cluster: FakeCluster, repository: str, name: str = "one") -> None:
         self.time_ms = START + 1
-        self.locate = partial(locate, repositories={"default": repository, "offsite": f"{repository}-offsite"})
+        self.locate = partial(
+            resolve_repository, repositories={"default": repository, "offsite": f"{repository}-offsite"}
+        )
         self.cluster = cluster
         self.leading = LeadingJobs(cluster, name=name)
         self.jobs = self.leading.jobs
@@ -120,33 +122,33 @@ async def eventually(true: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.02)
 
 
-async def jobs_of(coordinator: Coordinator, state: str = "succeeded") -> list[str]:
-    return sorted(job.id for job in await coordinator.jobs.list(0) if job.state == state)
+async def list_job_ids(coordinator: Coordinator, state: str = "succeeded") -> list[str]:
+    return sorted(job.id for job in await coordinator.jobs.list_jobs(0) if job.state == state)
 
 
-async def jobs_are(coordinator: Coordinator, count: int, state: str = "succeeded") -> list[str]:
+async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succeeded") -> list[str]:
     """Wait until so many jobs are in a state, and no run is under way."""
 
     async def are() -> bool:
-        idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load())
-        return idle and len(await jobs_of(coordinator, state)) == count
+        idle = not any(entry.value.backups.table.running for entry in await coordinator.policies.load_all())
+        return idle and len(await list_job_ids(coordinator, state)) == count
 
     await eventually(are)
-    return await jobs_of(coordinator, state)
+    return await list_job_ids(coordinator, state)
 
 
 async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordinator, Policies]) -> None:
     coordinator, client = running
-    created = await client.create(every())
+    created = await client.create(make_policy_spec())
     assert created.next_ms == START + HOUR
     coordinator.at(START + HOUR - 1)
     await asyncio.sleep(0.1)
-    assert await jobs_of(coordinator) == []
+    assert await list_job_ids(coordinator) == []
     coordinator.at(START + HOUR + 5)
-    [job] = await jobs_are(coordinator, 1)
+    [job] = await wait_for_jobs(coordinator, 1)
     found = await client.get("hourly")
     assert found.job_id == job
-    assert (await coordinator.jobs.find(job)).request.policy == "hourly"
+    assert (await coordinator.jobs.find_job(job)).request.policy == "hourly"
     assert found.last_success_ms > 0
     assert found.next_ms == START + 2 * HOUR
     assert found.events[0].text == "created"
@@ -156,25 +158,25 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
     assert [one.at_ms for one in await client.list_next_runs(count=2, since_ms=1)] == [START + HOUR, START + 2 * HOUR]
     # The next moment, the next job; the other replica's turn.
     coordinator.at(START + 2 * HOUR)
-    assert len(await jobs_are(coordinator, 2)) == 2
+    assert len(await wait_for_jobs(coordinator, 2)) == 2
     assert coordinator.cluster.drained == [2, 3]
 
 
-async def test_what_a_policy_cannot_be(running: tuple[Coordinator, Policies]) -> None:
+async def test_invalid_policies_are_rejected(running: tuple[Coordinator, Policies]) -> None:
     _, client = running
-    await client.create(every())
+    await client.create(make_policy_spec())
     with pytest.raises(errors.PolicyExists):
-        await client.create(every())
+        await client.create(make_policy_spec())
     for wrong in (
         policy_pb2.PolicySpec(name="no schedule"),
         policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule()),
         policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="at noon")),
         policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="0 2 * * *", zone="Mars/Base")),
         policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(every_ms=10)),
-        every("a", retries=99),
-        every("a", zone="Mars/Base"),
-        every("a/b"),
-        every(""),
+        make_policy_spec("a", retries=99),
+        make_policy_spec("a", zone="Mars/Base"),
+        make_policy_spec("a/b"),
+        make_policy_spec(""),
     ):
         with pytest.raises(errors.InvalidRequest):
             await client.create(wrong)
@@ -186,25 +188,23 @@ async def test_what_a_policy_cannot_be(running: tuple[Coordinator, Policies]) ->
     assert await client.list() == []
 
 
-async def test_paused_nothing_runs_and_nothing_is_made_up_for(running: tuple[Coordinator, Policies]) -> None:
+async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, Policies]) -> None:
     coordinator, client = running
-    await client.create(every())
+    await client.create(make_policy_spec())
     assert (await client.pause("hourly")).next_ms == 0
     coordinator.at(START + 5 * HOUR + 1)
     await asyncio.sleep(0.1)
     assert await client.list_next_runs() == []
     assert (await client.resume("hourly")).next_ms == START + 6 * HOUR
     await asyncio.sleep(0.1)
-    assert await jobs_of(coordinator) == []
+    assert await list_job_ids(coordinator) == []
     coordinator.at(START + 6 * HOUR)
-    await jobs_are(coordinator, 1)
+    await wait_for_jobs(coordinator, 1)
 
 
-async def test_a_run_by_hand_and_one_that_waits_for_it(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster
-) -> None:
+async def test_second_manual_run_waits_for_first(running: tuple[Coordinator, Policies], cluster: FakeCluster) -> None:
     coordinator, client = running
-    await client.create(every(overlap=policy_pb2.OVERLAP_WAIT))
+    await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
     job = (await client.run("hourly")).job_id
     await until(lambda: cluster.drained)
@@ -212,47 +212,47 @@ async def test_a_run_by_hand_and_one_that_waits_for_it(
     await asyncio.sleep(0.1)
     assert len(cluster.drained) == 1
     cluster.worker_may_end.set()
-    assert job in await jobs_are(coordinator, 2)
+    assert job in await wait_for_jobs(coordinator, 2)
 
 
-async def test_a_run_under_way_is_cancelled_for_the_next(
+async def test_overlap_cancel_cancels_running_backup(
     running: tuple[Coordinator, Policies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
-    await client.create(every(overlap=policy_pb2.OVERLAP_CANCEL))
+    await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
     cluster.worker_may_end.clear()
     first = (await client.run("hourly")).job_id
     await until(lambda: cluster.drained)
     coordinator.at(START + HOUR)
     await until(lambda: len(cluster.drained) == 2)
     cluster.worker_may_end.set()
-    await jobs_are(coordinator, 1)
-    assert await jobs_of(coordinator, "cancelled") == [first]
+    await wait_for_jobs(coordinator, 1)
+    assert await list_job_ids(coordinator, "cancelled") == [first]
 
 
-async def test_a_failure_is_tried_again_and_then_there_is_an_alarm_until_one_succeeds(
+async def test_failed_run_is_retried_then_alarms_until_success(
     running: tuple[Coordinator, Policies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
-    await client.create(every(retries=1, retry_pause_ms=MINUTE))
+    await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
     damaged = errors.DamagedObject(object="packs/1", repository="r", detail="its bytes do not fit its digest")
     cluster.fail["worker"] = [damaged] * 2
     coordinator.at(START + HOUR)
-    await jobs_are(coordinator, 1, "failed")
+    await wait_for_jobs(coordinator, 1, "failed")
     policy = await client.get("hourly")
     assert (policy.failures, policy.alarm) == (1, False)
     assert "packs/1" in policy.last_error
     coordinator.at(START + HOUR + MINUTE)
-    await jobs_are(coordinator, 2, "failed")
+    await wait_for_jobs(coordinator, 2, "failed")
     policy = await client.get("hourly")
     assert (policy.failures, policy.alarm) == (2, True)
     assert any(event.text.startswith("ALARM: 2 failed") for event in policy.events)
     # No further attempt, until the next run.
     coordinator.at(START + HOUR + 30 * MINUTE)
     await asyncio.sleep(0.1)
-    assert len(await jobs_of(coordinator, "failed")) == 2
+    assert len(await list_job_ids(coordinator, "failed")) == 2
     coordinator.at(START + 2 * HOUR)
-    await jobs_are(coordinator, 1)
+    await wait_for_jobs(coordinator, 1)
     policy = await client.get("hourly")
     assert (policy.failures, policy.alarm, policy.last_error) == (0, False, "")
 
@@ -260,10 +260,10 @@ async def test_a_failure_is_tried_again_and_then_there_is_an_alarm_until_one_suc
 async def test_a_run_that_cannot_begin_fails_or_waits(
     running: tuple[Coordinator, Policies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.schedule.scheduler.AGAIN_S", 0.05)
+    monkeypatch.setattr("coordinator.schedule.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
-    wrong = every("wrong")
+    wrong = make_policy_spec("wrong")
     wrong.databases.append("atlantis")
     await cluster.create_database("atlantis")
     await client.create(wrong)
@@ -277,9 +277,9 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await client.pause("wrong")
     # Somebody's backup is under way: that will be over.
     cluster.worker_may_end.clear()
-    await coordinator.jobs.start(CreateBackupRequest(), coordinator.scheduler._locate(""))
+    await coordinator.jobs.start_backup(CreateBackupRequest(), coordinator.scheduler._locate(""))
     await until(lambda: cluster.drained)
-    await client.create(every())
+    await client.create(make_policy_spec())
     await client.run("hourly")
 
     async def waits() -> bool:
@@ -287,13 +287,13 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
 
     await eventually(waits)
     cluster.worker_may_end.set()
-    await jobs_are(coordinator, 2)
+    await wait_for_jobs(coordinator, 2)
     # There is one event, even after several attempts.
     assert sum("waits" in event.text for event in (await client.get("hourly")).events) == 1
 
 
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])
-async def test_the_next_coordinator_goes_on_with_the_run(
+async def test_next_coordinator_continues_run(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, died: str
 ) -> None:
     repository = new_repository(tmp_path)
@@ -303,21 +303,21 @@ async def test_the_next_coordinator_goes_on_with_the_run(
         async def never(*_: object, **__: object) -> None:
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(first.jobs, "start", never)
+        monkeypatch.setattr(first.jobs, "start_backup", never)
     elif died == "during the job":
         cluster.worker_may_end.clear()
     async with serving(first) as client:
-        await client.create(every(retry_pause_ms=MINUTE))
+        await client.create(make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
             # The news does not reach the scheduler.
-            monkeypatch.setattr(first.scheduler, "_backup_ended", lambda *_: asyncio.Event().wait())
+            monkeypatch.setattr(first.scheduler, "_record_backup_end", lambda *_: asyncio.Event().wait())
         first.at(START + HOUR)
 
         async def begun() -> bool:
             return (await client.get("hourly")).running
 
         async def ended() -> bool:
-            return bool(await jobs_of(first))
+            return bool(await list_job_ids(first))
 
         await eventually(begun)
         if died == "during the job":
@@ -329,32 +329,32 @@ async def test_the_next_coordinator_goes_on_with_the_run(
     second = Coordinator(cluster, repository)
     second.time_ms = START + HOUR + 10
     async with serving(second) as client:
-        await jobs_are(second, 1)
+        await wait_for_jobs(second, 1)
         assert len(cluster.drained) == 1, "no second lease was needed"
         policy = await client.get("hourly")
         assert not policy.running
         assert policy.last_success_ms
-        assert len(await jobs_of(second)) == 1
+        assert len(await list_job_ids(second)) == 1
 
 
-async def test_of_two_coordinators_one_starts_each_run(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_two_coordinators_start_each_run_once(cluster: FakeCluster, tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
     one, other = Coordinator(cluster, repository), Coordinator(cluster, repository, "other")
     async with serving(one) as client, serving(other, leads=False):
-        await client.create(every())
+        await client.create(make_policy_spec())
         for hour in range(1, 4):
             for coordinator in (one, other):
                 coordinator.at(START + hour * HOUR)
-            await jobs_are(one, hour)
-        assert await jobs_of(one, "failed") == []
+            await wait_for_jobs(one, hour)
+        assert await list_job_ids(one, "failed") == []
 
 
-async def test_a_coordinator_that_is_slow_to_start_a_run_finds_it_begun_by_another(
+async def test_slow_coordinator_does_not_start_duplicate_run(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = new_repository(tmp_path)
     slow, other = Coordinator(cluster, repository), Coordinator(cluster, repository)
-    start, go_on, came = slow.jobs.start, asyncio.Event(), asyncio.Event()
+    start, go_on, came = slow.jobs.start_backup, asyncio.Event(), asyncio.Event()
 
     async def late(*args: Any, **more: Any) -> object:
         await go_on.wait()
@@ -363,10 +363,10 @@ async def test_a_coordinator_that_is_slow_to_start_a_run_finds_it_begun_by_anoth
         finally:
             came.set()
 
-    monkeypatch.setattr(slow.jobs, "start", late)
+    monkeypatch.setattr(slow.jobs, "start_backup", late)
     cluster.worker_may_end.clear()
     async with serving(slow) as client, serving(other):
-        await client.create(every(retries=0))
+        await client.create(make_policy_spec(retries=0))
         slow.at(START + HOUR)
 
         async def decided() -> bool:
@@ -378,7 +378,7 @@ async def test_a_coordinator_that_is_slow_to_start_a_run_finds_it_begun_by_anoth
         go_on.set()
         await came.wait()
         cluster.worker_may_end.set()
-        await jobs_are(other, 1)
+        await wait_for_jobs(other, 1)
         policy = await client.get("hourly")
         assert (policy.failures, policy.last_error) == (0, "")
         assert not any("failed" in event.text for event in policy.events)
@@ -418,11 +418,11 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
 ) -> None:
     coordinator, client = running
     await cluster.create_database("shop")
-    spec = every(zone="Europe/Berlin", retries=7)
+    spec = make_policy_spec(zone="Europe/Berlin", retries=7)
     spec.retention.daily = 3
     await client.create(spec)
     coordinator.at(START + HOUR)
-    await jobs_are(coordinator, 1)
+    await wait_for_jobs(coordinator, 1)
     before = await client.get("hourly")
     change = policy_pb2.PolicySpec(rate_limit=5)
     after = await client.update("hourly", change, ["rate_limit"])
@@ -438,12 +438,12 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
     assert (schedule.retries, changed.spec.retention.daily) == (3, 0)
 
 
-async def test_updates_at_the_same_time_are_all_carried_out(
+async def test_concurrent_updates_are_all_applied(
     running: tuple[Coordinator, Policies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, client = running
     await cluster.create_database("shop")
-    named = every()
+    named = make_policy_spec()
     named.databases.append("shop")
     await client.create(named)
     database = cluster.database
@@ -462,19 +462,21 @@ async def test_updates_at_the_same_time_are_all_carried_out(
     assert (found.rate_limit, found.lease_ms, found.latency_budget_ms, found.retention.daily) == (5, 60_000, 50, 4)
 
 
-async def test_a_new_schedule_has_missed_nothing(running: tuple[Coordinator, Policies]) -> None:
+async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, Policies]) -> None:
     coordinator, client = running
     await client.create(policy_pb2.PolicySpec(name="daily", schedule=policy_pb2.Schedule(every_ms=24 * HOUR)))
     coordinator.time_ms = START + 5 * HOUR + 1
     change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(every_ms=HOUR))
     assert (await client.update("daily", change, ["schedule.every_ms"])).next_ms == START + 6 * HOUR
     await asyncio.sleep(0.2)
-    assert await coordinator.jobs.list(0) == []
+    assert await coordinator.jobs.list_jobs(0) == []
 
 
-async def test_a_policy_names_what_is_there(running: tuple[Coordinator, Policies], cluster: FakeCluster) -> None:
+async def test_policy_must_name_existing_databases_and_repositories(
+    running: tuple[Coordinator, Policies], cluster: FakeCluster
+) -> None:
     coordinator, client = running
-    spec = every()
+    spec = make_policy_spec()
     spec.databases.append("shop")
     with pytest.raises(errors.UnknownDatabase):
         await client.create(spec)
@@ -505,23 +507,23 @@ async def test_a_restored_cluster_has_the_policies_paused(
     running: tuple[Coordinator, Policies], tmp_path: Path
 ) -> None:
     _, client = running
-    spec = every()
+    spec = make_policy_spec()
     spec.drill.schedule.every_ms = HOUR
     await client.create(spec)
-    documents = await running[0].policies.for_restored_cluster()
+    documents = await running[0].policies.build_manifest_documents()
     restored = FakeCluster()
     coordinator = Coordinator(restored, new_repository(tmp_path / "other"))
-    await coordinator.policies.ensure()
+    await coordinator.policies.ensure_class()
     await restored.write("system", [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents])
     async with serving(coordinator) as other:
         [found] = await other.list()
         assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).spec, True, 0)
         coordinator.at(START + 5 * HOUR)
         await asyncio.sleep(0.1)
-        assert await coordinator.jobs.list(0) == []
+        assert await coordinator.jobs.list_jobs(0) == []
         assert (await other.resume("hourly")).next_ms == START + 6 * HOUR
         coordinator.at(START + 6 * HOUR)
-        assert len(await jobs_are(coordinator, 1)) == 1
+        assert len(await wait_for_jobs(coordinator, 1)) == 1
 
 
 async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
@@ -536,37 +538,37 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
 
     for snapshot_id, ask, expected in (("one", known, policies), ("two", unknown, None)):
         snapshots = Repositories(new_threads(), ask)
-        await snapshots.publish(location, draft(location, snapshot_id, 2, 5), 5, {}, {})
-        assert (await snapshots.manifest(location, snapshot_id)).policies == expected
+        await snapshots.publish_snapshot(location, make_draft(location, snapshot_id, 2, 5), 5, {}, {})
+        assert (await snapshots.find_manifest(location, snapshot_id)).policies == expected
 
 
-def test_a_policy_survives_its_document_and_its_message() -> None:
-    spec = Spec(
+def test_policy_round_trips_through_document_and_message() -> None:
+    spec = BackupPolicySpec(
         "nightly",
         cron="30 2 * * *",
         zone="Europe/Berlin",
-        overlap=Overlap.CANCEL,
-        missed=Missed.SKIP,
+        overlap=OverlapMode.CANCEL,
+        missed=MissedRunMode.SKIP,
         retries=0,
         databases=("a", "b"),
         lease_ms=60_000,
     )
     policy = BackupPolicy(spec, PolicyRuns(Timetable(decided_ms=START, running=True), "job", START, "why"))
-    policy = policy.noted(START, "created")
+    policy = policy.with_event(START, "created")
     assert POLICIES.decode(decode_document(encode_document(POLICIES.encode(policy)))) == policy
-    assert spec_of(policy_message(policy, START).spec) == spec
-    assert spec_of(policy_message(replace(policy, spec=Spec("a", every_ms=HOUR)), START).spec) == Spec(
-        "a", every_ms=HOUR
-    )
+    assert spec_from_message(policy_to_message(policy, START).spec) == spec
+    assert spec_from_message(
+        policy_to_message(replace(policy, spec=BackupPolicySpec("a", every_ms=HOUR)), START).spec
+    ) == BackupPolicySpec("a", every_ms=HOUR)
     for text in ("", "{}", '{"spec": {"name": "a", "cron": "at noon"}, "backups": {"table": {"decided_ms": 0}}}'):
         with pytest.raises((ValueError, InvalidRequest), match=r"truncated|spec|cron"):
             POLICIES.decode({"@class": "Policy", "name": "x", "policy": text})
 
 
-def test_a_history_is_bounded_and_says_nothing_twice() -> None:
-    policy = BackupPolicy.new(Spec("a", every_ms=HOUR), 0)
+def test_policy_history_is_bounded_and_deduplicated() -> None:
+    policy = BackupPolicy.from_spec(BackupPolicySpec("a", every_ms=HOUR), 0)
     for number in range(200):
-        policy = policy.noted(number, f"{number // 2}")
+        policy = policy.with_event(number, f"{number // 2}")
     assert len(policy.events) == 50
     assert policy.events[-1].text == "99"
     assert backup_pb2.Job(policy="a").policy == "a"

@@ -16,17 +16,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.schedule.timetable import (
-    Alarm,
-    CancelRunning,
-    Missed,
-    Overlap,
-    Retry,
+    CancelRun,
+    MissedRunMode,
+    OverlapMode,
+    RaiseAlarm,
+    RunRetry,
     Schedule,
-    Skip,
+    SkipRuns,
     StartRun,
     Timetable,
 )
-from coordinator.schedule.timing import Cron, Every
+from coordinator.schedule.timing import Cron, FixedInterval
 from quiesce.errors import InvalidRequest
 from tests.sampling import examples, sample
 
@@ -43,7 +43,9 @@ def local(unix_ms: int, zone: ZoneInfo = BERLIN) -> datetime:
     return datetime.fromtimestamp(unix_ms / 1000, zone)
 
 
-def walk(plan: Schedule, table: Timetable, until_ms: int, run_ms: int = 5 * MINUTE, step_ms: int = MINUTE):
+def simulate_timetable(
+    plan: Schedule, table: Timetable, until_ms: int, run_ms: int = 5 * MINUTE, step_ms: int = MINUTE
+):
     """Yield (time, decision) of a coordinator that looks every minute; each run takes `run_ms` and succeeds."""
     now, ends = table.decided_ms, 0
     while now < until_ms:
@@ -51,7 +53,7 @@ def walk(plan: Schedule, table: Timetable, until_ms: int, run_ms: int = 5 * MINU
         decisions = []
         if ends and now >= ends:
             ends = 0
-            table, decisions = table.ended(plan, now, succeeded=True)
+            table, decisions = table.end_run(plan, now, succeeded=True)
         table, more = table.tick(plan, now)
         for decision in [*decisions, *more]:
             if isinstance(decision, StartRun):
@@ -60,12 +62,12 @@ def walk(plan: Schedule, table: Timetable, until_ms: int, run_ms: int = 5 * MINU
             yield now, decision
 
 
-def test_a_nightly_run_comes_once_a_night_through_the_changes_of_the_clock():
+def test_nightly_run_starts_once_across_dst_changes():
     plan = Schedule("nightly", Cron("30 2 * * *", "Europe/Berlin"))
     start, end = ms("2026-01-01T00:00"), ms("2027-01-01T00:00")
     starts = [
         now
-        for now, decision in walk(plan, Timetable(start), end, step_ms=30 * MINUTE)
+        for now, decision in simulate_timetable(plan, Timetable(start), end, step_ms=30 * MINUTE)
         if isinstance(decision, StartRun)
     ]
     days = [local(now).date() for now in starts]
@@ -81,7 +83,7 @@ def test_a_quarter_hourly_run_keeps_its_times_in_the_hour_that_occurs_twice():
     timing = Cron("*/15 * * * *", "Europe/Berlin")
     at, seen = ms("2026-10-25T01:00"), []
     for _ in range(13):
-        at = timing.after(at)
+        at = timing.find_next_ms(at)
         seen.append(at)
     assert {b - a for a, b in itertools.pairwise(seen)} == {15 * MINUTE}
 
@@ -94,19 +96,19 @@ def test_a_quarter_hourly_run_keeps_its_times_in_the_hour_that_occurs_twice():
     st.sampled_from(["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "UTC"]),
     st.integers(ms("2026-01-01", ZoneInfo("UTC")), ms("2028-01-01", ZoneInfo("UTC"))),
 )
-def test_the_latest_time_is_the_one_before_the_next(expression, zone, at):
+def test_previous_time_directly_precedes_next_time(expression, zone, at):
     timing = Cron(expression, zone)
-    latest = timing.latest(at)
-    assert latest <= at < timing.after(at)
-    assert timing.after(latest) == timing.after(at)
-    assert timing.after(latest - 1) == latest
+    latest = timing.find_previous_ms(at)
+    assert latest <= at < timing.find_next_ms(at)
+    assert timing.find_next_ms(latest) == timing.find_next_ms(at)
+    assert timing.find_next_ms(latest - 1) == latest
 
 
 def test_an_interval_counts_from_its_anchor():
-    timing = Every(6 * HOUR, anchor_ms=HOUR)
-    assert timing.after(0) == HOUR
-    assert timing.after(HOUR) == 7 * HOUR
-    assert timing.latest(7 * HOUR - 1) == HOUR
+    timing = FixedInterval(6 * HOUR, anchor_ms=HOUR)
+    assert timing.find_next_ms(0) == HOUR
+    assert timing.find_next_ms(HOUR) == 7 * HOUR
+    assert timing.find_previous_ms(7 * HOUR - 1) == HOUR
 
 
 @pytest.mark.parametrize(
@@ -118,157 +120,157 @@ def test_an_interval_counts_from_its_anchor():
         (lambda: Cron("@dayly"), "not a cron expression"),
         (lambda: Cron("30 2 * * *", "Berlin"), "Berlin"),
         (lambda: Cron("30 2 * * *", "../etc/passwd"), "passwd"),
-        (lambda: Every(59_000), "minute"),
+        (lambda: FixedInterval(59_000), "minute"),
     ],
 )
-def test_a_schedule_that_is_none_is_refused(make, named):
+def test_invalid_schedule_is_rejected(make, named):
     with pytest.raises(InvalidRequest, match=named):
         make()
 
 
-def test_jitter_has_one_place_for_each_policy_and_the_coming_moments_are_told():
+def test_jitter_offset_is_fixed_per_policy():
     plans = [Schedule(f"policy-{n}", Cron("0 2 * * *"), jitter_ms=30 * MINUTE) for n in range(50)]
     offsets = {plan.offset_ms for plan in plans}
     assert len(offsets) > 45
     assert all(0 <= offset <= 30 * MINUTE for offset in offsets)
     day = ms("2026-05-01T00:00", ZoneInfo("UTC"))
     plan = plans[0]
-    assert plan.coming(day, 2) == [day + 2 * HOUR + plan.offset_ms, day + 26 * HOUR + plan.offset_ms]
-    assert plan.latest(day + 3 * HOUR) == day + 2 * HOUR + plan.offset_ms
+    assert plan.list_next_times(day, 2) == [day + 2 * HOUR + plan.offset_ms, day + 26 * HOUR + plan.offset_ms]
+    assert plan.find_previous_ms(day + 3 * HOUR) == day + 2 * HOUR + plan.offset_ms
 
 
-HOURLY = Schedule("hourly", Every(HOUR), retry=Retry(attempts=2, first_ms=MINUTE, max_ms=10 * MINUTE))
+HOURLY = Schedule("hourly", FixedInterval(HOUR), retry=RunRetry(attempts=2, first_ms=MINUTE, max_ms=10 * MINUTE))
 
 
-def test_a_run_that_still_goes_on_is_left_alone_waited_for_or_cancelled():
+def test_overlap_modes_skip_wait_and_cancel():
     for overlap, wanted in [
-        (Overlap.SKIP, [Skip(2 * HOUR, 2 * HOUR, "the previous run has not ended")]),
-        (Overlap.WAIT, []),
-        (Overlap.CANCEL, [CancelRunning("the next run is due")]),
+        (OverlapMode.SKIP, [SkipRuns(2 * HOUR, 2 * HOUR, "the previous run has not ended")]),
+        (OverlapMode.WAIT, []),
+        (OverlapMode.CANCEL, [CancelRun("the next run is due")]),
     ]:
-        plan = Schedule("hourly", Every(HOUR), overlap=overlap)
+        plan = Schedule("hourly", FixedInterval(HOUR), overlap=overlap)
         table, decisions = Timetable(0).tick(plan, HOUR)
         assert decisions == [StartRun(HOUR)]
         table, decisions = table.tick(plan, 2 * HOUR)
         assert decisions == wanted
-        table, decisions = table.ended(plan, 2 * HOUR + MINUTE, succeeded=True)
-        assert decisions == ([] if overlap is Overlap.SKIP else [StartRun(2 * HOUR)])
+        table, decisions = table.end_run(plan, 2 * HOUR + MINUTE, succeeded=True)
+        assert decisions == ([] if overlap is OverlapMode.SKIP else [StartRun(2 * HOUR)])
 
 
-def test_of_many_that_wait_the_latest_runs():
-    plan = Schedule("hourly", Every(HOUR), overlap=Overlap.WAIT)
+def test_only_latest_waiting_run_starts():
+    plan = Schedule("hourly", FixedInterval(HOUR), overlap=OverlapMode.WAIT)
     table, _ = Timetable(0).tick(plan, HOUR)
     table, _ = table.tick(plan, 2 * HOUR)
     table, decisions = table.tick(plan, 3 * HOUR)
-    assert [type(decision) for decision in decisions] == [Skip]
-    table, decisions = table.ended(plan, 4 * HOUR - 1, succeeded=True)
+    assert [type(decision) for decision in decisions] == [SkipRuns]
+    table, decisions = table.end_run(plan, 4 * HOUR - 1, succeeded=True)
     assert decisions == [StartRun(3 * HOUR)]
 
 
-def test_missed_runs_are_made_up_for_once_or_skipped():
+def test_missed_runs_run_once_or_are_skipped():
     now = 100 * HOUR + 30 * MINUTE
     table, decisions = Timetable(0).tick(HOURLY, now)
-    assert [type(one) for one in decisions] == [Skip, StartRun]
+    assert [type(one) for one in decisions] == [SkipRuns, StartRun]
     assert decisions[0].first_ms == HOUR
     assert decisions[0].last_ms == 99 * HOUR
     assert decisions[1] == StartRun(100 * HOUR)
     assert table.tick(HOURLY, now) == (table, [])
-    table, decisions = Timetable(0).tick(Schedule("hourly", Every(HOUR), missed=Missed.SKIP), now)
-    assert [type(one) for one in decisions] == [Skip, Skip]
+    table, decisions = Timetable(0).tick(Schedule("hourly", FixedInterval(HOUR), missed=MissedRunMode.SKIP), now)
+    assert [type(one) for one in decisions] == [SkipRuns, SkipRuns]
     assert table.tick(HOURLY, 101 * HOUR)[1] == [StartRun(101 * HOUR)]
 
 
-def test_a_moment_just_past_is_not_missed():
-    plan = Schedule("hourly", Every(HOUR), missed=Missed.SKIP)
+def test_slightly_late_run_is_not_missed():
+    plan = Schedule("hourly", FixedInterval(HOUR), missed=MissedRunMode.SKIP)
     assert Timetable(0).tick(plan, HOUR + 4 * MINUTE)[1] == [StartRun(HOUR)]
 
 
-def test_a_failed_run_is_tried_again_with_growing_pauses_and_then_there_is_an_alarm():
+def test_failed_run_is_retried_with_backoff_then_alarms():
     table, _ = Timetable(0).tick(HOURLY, HOUR)
-    table, decisions = table.ended(HOURLY, HOUR, failed=True)
+    table, decisions = table.end_run(HOURLY, HOUR, failed=True)
     assert decisions == []
-    assert table.wake_at(HOURLY) == HOUR + MINUTE
+    assert table.compute_wake_ms(HOURLY) == HOUR + MINUTE
     assert table.tick(HOURLY, HOUR + MINUTE - 1)[1] == []
     table, decisions = table.tick(HOURLY, HOUR + MINUTE)
     assert decisions == [StartRun(HOUR, attempt=1)]
-    table, _ = table.ended(HOURLY, HOUR + 2 * MINUTE, failed=True)
+    table, _ = table.end_run(HOURLY, HOUR + 2 * MINUTE, failed=True)
     table, decisions = table.tick(HOURLY, HOUR + 4 * MINUTE)
     assert decisions == [StartRun(HOUR, attempt=2)]
-    table, decisions = table.ended(HOURLY, HOUR + 5 * MINUTE, failed=True)
-    assert decisions == [Alarm(HOUR, failures=3)]
-    assert table.wake_at(HOURLY) == 2 * HOUR
+    table, decisions = table.end_run(HOURLY, HOUR + 5 * MINUTE, failed=True)
+    assert decisions == [RaiseAlarm(HOUR, failures=3)]
+    assert table.compute_wake_ms(HOURLY) == 2 * HOUR
     table, _ = table.tick(HOURLY, 2 * HOUR)
-    table, decisions = table.ended(HOURLY, 2 * HOUR, failed=True)
-    assert decisions == [Alarm(2 * HOUR, failures=4)]
+    table, decisions = table.end_run(HOURLY, 2 * HOUR, failed=True)
+    assert decisions == [RaiseAlarm(2 * HOUR, failures=4)]
     table, _ = table.tick(HOURLY, 3 * HOUR)
-    table, decisions = table.ended(HOURLY, 3 * HOUR, succeeded=True)
+    table, decisions = table.end_run(HOURLY, 3 * HOUR, succeeded=True)
     assert (decisions, table.failures) == ([], 0)
 
 
-def test_an_alarm_comes_also_if_each_run_is_due_before_the_next_attempt():
-    plan = Schedule("often", Every(MINUTE), overlap=Overlap.WAIT, retry=Retry(attempts=3, first_ms=HOUR))
+def test_alarm_is_raised_if_runs_are_due_before_retries():
+    plan = Schedule("often", FixedInterval(MINUTE), overlap=OverlapMode.WAIT, retry=RunRetry(attempts=3, first_ms=HOUR))
     table, alarms = Timetable(0), 0
     for minute in range(1, 10):
         table, decisions = table.tick(plan, minute * MINUTE)
         assert decisions == [StartRun(minute * MINUTE)]
-        table, decisions = table.ended(plan, minute * MINUTE + 1, failed=True)
-        alarms += sum(isinstance(one, Alarm) for one in decisions)
+        table, decisions = table.end_run(plan, minute * MINUTE + 1, failed=True)
+        alarms += sum(isinstance(one, RaiseAlarm) for one in decisions)
     assert alarms == 6
 
 
 def test_a_cancelled_run_is_neither_a_success_nor_tried_again():
     table, _ = Timetable(0, failures=2).tick(HOURLY, HOUR)
-    table, decisions = table.ended(HOURLY, HOUR + 1)
+    table, decisions = table.end_run(HOURLY, HOUR + 1)
     assert (decisions, table.failures, table.retry_at_ms) == ([], 2, 0)
 
 
-def test_what_falls_into_a_pause_was_not_missed():
+def test_runs_due_during_pause_are_not_missed():
     table = Timetable(0).pause()
     assert table.tick(HOURLY, 10 * HOUR) == (table, [])
-    assert table.wake_at(HOURLY) is None
+    assert table.compute_wake_ms(HOURLY) is None
     table = table.resume(10 * HOUR + 1)
     assert table.tick(HOURLY, 10 * HOUR + 2)[1] == []
     assert table.tick(HOURLY, 11 * HOUR)[1] == [StartRun(11 * HOUR)]
 
 
-def test_a_clock_that_was_far_ahead_for_a_while_does_not_silence_the_policy():
+def test_runs_continue_after_clock_is_set_back():
     table, _ = Timetable(0).tick(HOURLY, 1_000_000 * HOUR)
-    table, _ = table.ended(HOURLY, 1_000_000 * HOUR, succeeded=True)
+    table, _ = table.end_run(HOURLY, 1_000_000 * HOUR, succeeded=True)
     table, decisions = table.tick(HOURLY, 10 * HOUR + 1)
     assert decisions == []
     assert table.tick(HOURLY, 11 * HOUR)[1] == [StartRun(11 * HOUR)]
 
 
-def test_a_run_asked_for_by_hand_starts_at_once_or_after_the_one_under_way():
-    table, decisions = Timetable(0).run_now(5)
+def test_manual_run_starts_at_once_or_after_current_run():
+    table, decisions = Timetable(0).start_manual_run(5)
     assert table.manual
     assert decisions == [StartRun(5)]
-    table, decisions = table.run_now(6)
+    table, decisions = table.start_manual_run(6)
     assert decisions == []
-    assert table.ended(HOURLY, 7, succeeded=True)[1] == [StartRun(6)]
-    assert table.ended(HOURLY, 7, succeeded=True)[0].manual
+    assert table.end_run(HOURLY, 7, succeeded=True)[1] == [StartRun(6)]
+    assert table.end_run(HOURLY, 7, succeeded=True)[0].manual
 
 
 def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None:
-    table = Timetable(0).run_now(5)[0].ended(HOURLY, 6, failed=True)[0]
+    table = Timetable(0).start_manual_run(5)[0].end_run(HOURLY, 6, failed=True)[0]
     table = table.tick(HOURLY, table.retry_at_ms)[0]
     assert (table.running, table.manual) == (True, True)
-    waiting = Schedule("hourly", HOURLY.timing, overlap=Overlap.WAIT)
-    table = table.tick(waiting, HOUR)[0].run_now(HOUR + 1)[0].ended(waiting, HOUR + 2, succeeded=True)[0]
+    waiting = Schedule("hourly", HOURLY.timing, overlap=OverlapMode.WAIT)
+    table = table.tick(waiting, HOUR)[0].start_manual_run(HOUR + 1)[0].end_run(waiting, HOUR + 2, succeeded=True)[0]
     assert (table.running, table.manual) == (True, False)
 
 
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data())
-def test_whatever_happens_runs_never_overlap_and_no_moment_is_forgotten(data):
-    overlap, missed = data.draw(st.sampled_from(Overlap)), data.draw(st.sampled_from(Missed))
-    plan = Schedule("p", Every(HOUR), overlap=overlap, missed=missed, retry=Retry(1, MINUTE))
+def test_runs_never_overlap_and_every_due_time_is_decided(data):
+    overlap, missed = data.draw(st.sampled_from(OverlapMode)), data.draw(st.sampled_from(MissedRunMode))
+    plan = Schedule("p", FixedInterval(HOUR), overlap=overlap, missed=missed, retry=RunRetry(1, MINUTE))
     table, now, running, settled = Timetable(0), 0, False, set()
     for _ in range(60):
         if running and data.draw(st.booleans()):
             how = data.draw(st.sampled_from([{"succeeded": True}, {"failed": True}, {}]))
             running = False
-            table, decisions = table.ended(plan, now, **how)
+            table, decisions = table.end_run(plan, now, **how)
         else:
             now += data.draw(st.integers(1, 5 * HOUR))
             table, decisions = table.tick(plan, now)
@@ -276,8 +278,8 @@ def test_whatever_happens_runs_never_overlap_and_no_moment_is_forgotten(data):
             if isinstance(decision, StartRun):
                 assert not running
                 running = True
-                settled.add(decision.moment_ms)
-            elif isinstance(decision, Skip):
+                settled.add(decision.due_ms)
+            elif isinstance(decision, SkipRuns):
                 settled.update(range(decision.first_ms, decision.last_ms + 1, HOUR))
         assert table.running == running
         expected = set(range(HOUR, now + 1, HOUR)) - {table.waiting_ms}
@@ -360,7 +362,7 @@ def members(field: str, minimum: int, maximum: int) -> set[int]:
     return found
 
 
-def matching(expression: str) -> Iterator[int]:
+def iterate_cron_matches(expression: str) -> Iterator[int]:
     """Yield the minutes of the wall calendar that match, counted from 1970, a day to each side of the two years."""
     minute, hour, day, month, weekday = expression.split()
     minutes, hours, months = members(minute, 0, 59), members(hour, 0, 23), members(month, 1, 12)
@@ -376,13 +378,13 @@ def matching(expression: str) -> Iterator[int]:
 
 
 @cache
-def reference(expression: str, zone: str) -> list[int]:
+def compute_reference_times(expression: str, zone: str) -> list[int]:
     """Return when the expression is due within the two years, in Unix milliseconds."""
     clock = wall(zone)
     # cron(8): what runs at a set time, and not by `*`, is made up for once and does not come twice.
     at_a_set_time = not any(field.startswith("*") for field in expression.split()[:2])
     due = set[int]()
-    for at in matching(expression):
+    for at in iterate_cron_matches(expression):
         quarter, rest = divmod(at, QUARTER)
         shown = clock.shown.get(quarter, [])
         if shown:
@@ -393,7 +395,7 @@ def reference(expression: str, zone: str) -> list[int]:
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_the_reference_sees_the_changes_of_the_clock(zone: str) -> None:
+def test_reference_handles_dst_changes(zone: str) -> None:
     changes = wall(zone).changes
     assert len(changes) == (4 if zone in CHANGING else 0)
     # It would judge nothing if it knew of no minute that is left out, and of none that comes twice.
@@ -403,25 +405,25 @@ def test_the_reference_sees_the_changes_of_the_clock(zone: str) -> None:
 
 
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, ZONES), one_in=3))
-def test_each_time_of_two_years_comes_once_and_none_else(expression: str, zone: str) -> None:
-    due, timing = reference(expression, zone), Cron(expression, zone)
+def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> None:
+    due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     at, seen = unix_ms(FIRST) - 1, []
-    while (at := timing.after(at)) < unix_ms(LAST):
+    while (at := timing.find_next_ms(at)) < unix_ms(LAST):
         assert not seen or at > seen[-1]
         seen.append(at)
     assert seen == due, _difference(seen, due, zone)
 
 
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=3))
-def test_around_a_change_the_next_and_the_latest_are_told_from_every_minute(expression: str, zone: str) -> None:
-    due, timing = reference(expression, zone), Cron(expression, zone)
+def test_next_and_previous_times_are_correct_around_dst_changes(expression: str, zone: str) -> None:
+    due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
     for change in wall(zone).changes:
         around = change * QUARTER * MINUTE
         # In the middle of a minute, and on it; odd steps, so that over both sides each minute of the hour comes by.
         for at in (*range(around - 3 * HOUR, around + 3 * HOUR, 7 * MINUTE), *range(around - 1, around + HOUR, 61_000)):
             place = bisect.bisect_right(due, at)
             if 0 < place < len(due):
-                told = (timing.latest(at), timing.after(at))
+                told = (timing.find_previous_ms(at), timing.find_next_ms(at))
                 assert told == (due[place - 1], due[place]), _difference(told, due[place - 1 : place + 1], zone, at)
 
 
@@ -434,24 +436,24 @@ def _difference(seen: list[int] | tuple[int, ...], due: list[int], zone: str, as
     return "; ".join([*([f"asked at {text(asked)}"] if asked is not None else []), *wrong, *missing])
 
 
-def test_an_interval_knows_no_change_of_the_clock() -> None:
-    timing, at, seen = Every(6 * HOUR, anchor_ms=unix_ms(FIRST) + 17 * MINUTE), unix_ms(FIRST), []
-    while (at := timing.after(at)) < unix_ms(LAST):
+def test_interval_ignores_dst_changes() -> None:
+    timing, at, seen = FixedInterval(6 * HOUR, anchor_ms=unix_ms(FIRST) + 17 * MINUTE), unix_ms(FIRST), []
+    while (at := timing.find_next_ms(at)) < unix_ms(LAST):
         seen.append(at)
     assert seen == list(range(unix_ms(FIRST) + 17 * MINUTE, unix_ms(LAST), 6 * HOUR))
 
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Santiago"])
 def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
-    due, offsets = reference("30 2 * * *", zone), set[int]()
+    due, offsets = compute_reference_times("30 2 * * *", zone), set[int]()
     for number in range(20):
         plan = Schedule(f"policy-{number}", Cron("30 2 * * *", zone), jitter_ms=50 * MINUTE)
-        moments = plan.coming(unix_ms(FIRST) - DAY, 360)
+        moments = plan.list_next_times(unix_ms(FIRST) - DAY, 360)
         moments = moments[bisect.bisect_left(moments, due[0]) :]
         offset = moments[0] - due[0]
         assert 0 <= offset <= 50 * MINUTE
         assert moments == [at + offset for at in due[: len(moments)]]
-        assert all(plan.latest(at) == at and plan.latest(at - 1) < at for at in moments[::30])
+        assert all(plan.find_previous_ms(at) == at and plan.find_previous_ms(at - 1) < at for at in moments[::30])
         offsets.add(offset)
     assert len(offsets) > 15
 
@@ -460,7 +462,7 @@ def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
 
 
 @dataclass(frozen=True)
-class Life:
+class Scenario:
     """What happens in the two years, apart from what is due: times in Unix milliseconds."""
 
     # Periods in which no coordinator runs: from, until.
@@ -475,7 +477,7 @@ class Life:
         return next((until for start, until in self.away if start <= unix_ms < until), unix_ms)
 
 
-def a_life(zone: str, longest_ms: int, seed: int) -> Life:
+def make_scenario(zone: str, longest_ms: int, seed: int) -> Scenario:
     rng = random.Random(seed)
     away = []
     for change in wall(zone).changes or [int(FIRST.timestamp()) // 60 // QUARTER + 9_000]:
@@ -490,10 +492,12 @@ def a_life(zone: str, longest_ms: int, seed: int) -> Life:
         if all(until < start or at > end for start, end in away):
             away.append((at, until))
     lengths = [rng.randrange(MINUTE, longest_ms, MINUTE) for _ in range(997)]
-    return Life(tuple(sorted(away)), lambda begin: lengths[begin // MINUTE % 997])
+    return Scenario(tuple(sorted(away)), lambda begin: lengths[begin // MINUTE % 997])
 
 
-def naive(due: list[int], life: Life, overlap: Overlap, missed: Missed) -> list[tuple[int, int]]:
+def simulate_reference(
+    due: list[int], life: Scenario, overlap: OverlapMode, missed: MissedRunMode
+) -> list[tuple[int, int]]:
     """Return (when, of which moment) each run begins, by what docs/guide/schedules.md says and nothing else."""
     runs, end, waiting, cancelled = list[tuple[int, int]](), 0, 0, False
 
@@ -506,25 +510,25 @@ def naive(due: list[int], life: Life, overlap: Overlap, missed: Missed) -> list[
         moment = list(together)[-1]
         while waiting and end <= seen:
             begin(end, waiting)
-        if missed is Missed.SKIP and seen - moment > 5 * MINUTE:
+        if missed is MissedRunMode.SKIP and seen - moment > 5 * MINUTE:
             continue
         if end <= seen:
             begin(seen, moment)
-        elif overlap is not Overlap.SKIP:
+        elif overlap is not OverlapMode.SKIP:
             waiting = moment
-            if overlap is Overlap.CANCEL and not cancelled:
+            if overlap is OverlapMode.CANCEL and not cancelled:
                 end, cancelled = min(end, life.looked_at(seen + life.cancel_ms)), True
     if waiting and end < unix_ms(LAST):
         begin(end, waiting)
     return runs
 
 
-def lived(plan: Schedule, life: Life) -> tuple[list[tuple[int, int]], set[int]]:
+def simulate_scenario(plan: Schedule, life: Scenario) -> tuple[list[tuple[int, int]], set[int]]:
     """Let a timetable live, looking when it asks to and when a run ends; return its runs, and what it skipped."""
     table, now, end = Timetable(unix_ms(FIRST) - 1), unix_ms(FIRST) - 1, 0
     runs, skipped = list[tuple[int, int]](), set[int]()
     while True:
-        wake = table.wake_at(plan)
+        wake = table.compute_wake_ms(plan)
         assert wake is not None
         now = life.looked_at(max(now + 1, min(wake, end) if end else wake))
         if now >= unix_ms(LAST):
@@ -532,7 +536,7 @@ def lived(plan: Schedule, life: Life) -> tuple[list[tuple[int, int]], set[int]]:
         decisions = []
         if end and now >= end:
             end = 0
-            table, decisions = table.ended(plan, now, succeeded=True)
+            table, decisions = table.end_run(plan, now, succeeded=True)
         table, more = table.tick(plan, now)
         for decision in [*decisions, *more]:
             match decision:
@@ -541,14 +545,14 @@ def lived(plan: Schedule, life: Life) -> tuple[list[tuple[int, int]], set[int]]:
                     assert attempt == 0
                     runs.append((now, moment))
                     end = life.looked_at(now + life.takes(now))
-                case CancelRunning():
+                case CancelRun():
                     end = min(end, life.looked_at(now + life.cancel_ms))
-                case Skip(first, last, _):
+                case SkipRuns(first, last, _):
                     at = first
                     while at <= last:
                         skipped.add(at)
-                        at = plan.after(at)
-                case Alarm():
+                        at = plan.find_next_ms(at)
+                case RaiseAlarm():
                     pytest.fail("nothing has failed")
 
 
@@ -559,13 +563,15 @@ LIVES = itertools.product(
 LIVES_TRIED = sample(LIVES, one_in=5)
 
 
-@pytest.mark.parametrize("missed", Missed)
-@pytest.mark.parametrize("overlap", Overlap)
-def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(overlap: Overlap, missed: Missed) -> None:
+@pytest.mark.parametrize("missed", MissedRunMode)
+@pytest.mark.parametrize("overlap", OverlapMode)
+def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
+    overlap: OverlapMode, missed: MissedRunMode
+) -> None:
     for number, ((expression, longest_ms), zone) in enumerate(LIVES_TRIED):
-        due, life = reference(expression, zone), a_life(zone, longest_ms, seed=number)
-        runs, skipped = lived(Schedule("p", Cron(expression, zone), overlap=overlap, missed=missed), life)
-        assert runs == naive(due, life, overlap, missed)
+        due, life = compute_reference_times(expression, zone), make_scenario(zone, longest_ms, seed=number)
+        runs, skipped = simulate_scenario(Schedule("p", Cron(expression, zone), overlap=overlap, missed=missed), life)
+        assert runs == simulate_reference(due, life, overlap, missed)
         # Nothing is forgotten without a word, but what was still to be decided when the two years were over.
         left = set(due) - skipped - {moment for _, moment in runs}
         assert left <= set(due[-40:])
@@ -574,19 +580,19 @@ def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(overla
 
 def test_two_years_of_failures_are_retried_as_configured_and_raise_alarms() -> None:
     zone, rng = "Europe/Berlin", random.Random(7)
-    due = reference("30 2 * * *", zone)
+    due = compute_reference_times("30 2 * * *", zone)
     # How many attempts of each night fail; four are made.
     failing = {moment: rng.choice([0, 0, 0, 1, 3, 4]) for moment in due}
-    plan = Schedule("p", Cron("30 2 * * *", zone), retry=Retry(attempts=3, first_ms=10 * MINUTE, max_ms=HOUR))
+    plan = Schedule("p", Cron("30 2 * * *", zone), retry=RunRetry(attempts=3, first_ms=10 * MINUTE, max_ms=HOUR))
     table, attempts, alarms, failures = Timetable(unix_ms(FIRST) - 1), list[tuple[int, int]](), list[int](), 0
-    while (now := table.wake_at(plan)) is not None and now < unix_ms(LAST):
+    while (now := table.compute_wake_ms(plan)) is not None and now < unix_ms(LAST):
         table, decisions = table.tick(plan, now)
         [start] = decisions
         assert isinstance(start, StartRun)
-        attempts.append((start.moment_ms, start.attempt))
-        failed = start.attempt < failing[start.moment_ms]
-        table, decisions = table.ended(plan, now + MINUTE, succeeded=not failed, failed=failed)
-        alarms += [one.moment_ms for one in decisions if isinstance(one, Alarm)]
+        attempts.append((start.due_ms, start.attempt))
+        failed = start.attempt < failing[start.due_ms]
+        table, decisions = table.end_run(plan, now + MINUTE, succeeded=not failed, failed=failed)
+        alarms += [one.due_ms for one in decisions if isinstance(one, RaiseAlarm)]
     expected, expected_alarms = list[tuple[int, int]](), list[int]()
     for moment in due:
         # Where the nights before have failed altogether, one more failure is one too many: it waits for the next night.

@@ -7,14 +7,14 @@ from pathlib import Path
 import click
 import pytest
 
-from coordinator.transfer.process import Spool, TransferProcess, import_arguments
-from quiesce.cli.commands import import_
-from quiesce.cli.commands.import_ import settings_of
-from quiesce.cli.transfer_options import with_flags
+from coordinator.transfer.process import Spool, TransferProcess, build_import_arguments
 from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, TransferRefused
-from quiesce.orientdb import ImportOptions, OnError
-from quiesce.orientdb.options import declared
 from quiesce.v1.transfer_pb2 import ImportSettings
+from quiesce_core.orientdb import ImportOptions, OnError
+from quiesce_core.orientdb.options import list_declared_options
+from quiesce_tools.cli.commands import import_
+from quiesce_tools.cli.commands.import_ import import_options_to_message
+from quiesce_tools.cli.transfer_options import apply_flags
 
 OTHERWISE = ImportOptions(
     merge=True,
@@ -37,64 +37,70 @@ OTHERWISE = ImportOptions(
 
 
 @pytest.mark.parametrize("options", [ImportOptions(), OTHERWISE])
-def test_options_mean_the_same_at_the_other_end(options: ImportOptions) -> None:
-    arguments = import_arguments(ImportSettings.FromString(settings_of(options).SerializeToString()))
-    context = import_.command.make_context("import", ["file", "--database=x", *arguments])
-    assert with_flags(ImportOptions(), context.params) == options
+def test_import_options_survive_round_trip_through_settings(options: ImportOptions) -> None:
+    arguments = build_import_arguments(
+        ImportSettings.FromString(import_options_to_message(options).SerializeToString())
+    )
+    context = import_.run_import.make_context("import", ["file", "--database=x", *arguments])
+    assert apply_flags(ImportOptions(), context.params) == options
 
 
 def test_settings_that_are_absent_are_the_defaults() -> None:
-    assert import_arguments(ImportSettings()) == []
+    assert build_import_arguments(ImportSettings()) == []
 
 
 def test_every_setting_is_an_option_of_the_command() -> None:
-    known = {option for one in import_.command.params if isinstance(one, click.Option) for option in one.opts}
-    assert {one.partition("=")[0] for one in import_arguments(settings_of(OTHERWISE))} <= known
-    assert len(import_arguments(settings_of(OTHERWISE))) == len(ImportSettings.DESCRIPTOR.fields) + 1
+    known = {option for one in import_.run_import.params if isinstance(one, click.Option) for option in one.opts}
+    assert {one.partition("=")[0] for one in build_import_arguments(import_options_to_message(OTHERWISE))} <= known
+    assert (
+        len(build_import_arguments(import_options_to_message(OTHERWISE))) == len(ImportSettings.DESCRIPTOR.fields) + 1
+    )
 
 
 def test_a_coordinator_accepts_every_option_of_an_import() -> None:
-    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {name for name, _, _ in declared(ImportOptions)}
+    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {
+        name for name, _, _ in list_declared_options(ImportOptions)
+    }
 
 
 def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", limit=100, maximum=5)
-    with spool.place() as one, spool.place() as other:
-        one.grow(60)
-        other.grow(40)
+    spool = Spool(tmp_path / "spool", max_bytes=100, max_transfers=5)
+    with spool.allocate_directory() as one, spool.allocate_directory() as other:
+        one.reserve_bytes(60)
+        other.reserve_bytes(40)
         with pytest.raises(TransferRefused):
-            other.grow(1)
-        one.grown_to(50)
-    with spool.place() as one:
-        one.grown_to(100)
+            other.reserve_bytes(1)
+        one.reserve_up_to(50)
+    with spool.allocate_directory() as one:
+        one.reserve_up_to(100)
         with pytest.raises(TransferRefused):
-            one.grown_to(101)
+            one.reserve_up_to(101)
 
 
-def test_places_are_bounded_and_empty_afterwards(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool", limit=100, maximum=1)
-    with spool.place() as place:
-        (place.directory / "file").write_bytes(b"x")
-        with pytest.raises(TransferRefused), spool.place():
+def test_transfer_directories_are_limited_and_removed(tmp_path: Path) -> None:
+    spool = Spool(tmp_path / "spool", max_bytes=100, max_transfers=1)
+    with spool.allocate_directory() as place:
+        (place.path / "file").write_bytes(b"x")
+        with pytest.raises(TransferRefused), spool.allocate_directory():
             pass
-    assert not place.directory.exists()
-    with spool.place():
+    assert not place.path.exists()
+    with spool.allocate_directory():
         pass
 
 
-def test_what_a_dead_coordinator_left_goes_and_what_another_holds_stays(tmp_path: Path) -> None:
+def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     (path / "transfer-old").mkdir(parents=True)
     (path / "other").mkdir()
-    spool = Spool(path, limit=100, maximum=1)
-    with spool.place() as place:
-        assert sorted(one.name for one in path.iterdir()) == ["other", place.directory.name, "transfers.lock"]
-        with pytest.raises(DirectoryInUse), Spool(path, limit=100, maximum=1).place():
+    spool = Spool(path, max_bytes=100, max_transfers=1)
+    with spool.allocate_directory() as place:
+        assert sorted(one.name for one in path.iterdir()) == ["other", place.path.name, "transfers.lock"]
+        with pytest.raises(DirectoryInUse), Spool(path, max_bytes=100, max_transfers=1).allocate_directory():
             pass
 
 
-async def test_errors_of_the_process_arrive_as_they_are(tmp_path: Path) -> None:
-    with Spool(tmp_path / "spool", limit=100, maximum=1).place() as place:
+async def test_child_process_errors_keep_their_type(tmp_path: Path) -> None:
+    with Spool(tmp_path / "spool", max_bytes=100, max_transfers=1).allocate_directory() as place:
         work = TransferProcess(place, idle_s=60)
         with pytest.raises(InvalidRequest, match="no-such-option"):
             [line async for line in work.run(["import", "--no-such-option"], file_name="x")]
@@ -102,4 +108,4 @@ async def test_errors_of_the_process_arrive_as_they_are(tmp_path: Path) -> None:
         lines = work.run(["import", missing, "--database=x", "--dry-run"], file_name="theirs.json")
         with pytest.raises(FileUnusable, match=r"theirs\.json cannot be used"):
             [line async for line in lines]
-        await work.end()
+        await work.terminate()

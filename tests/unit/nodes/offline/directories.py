@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodes.data_directory import DataDirectory, Identity, write_identity
-from nodes.offline.salvage import _entries
+from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
+from nodes.offline.salvage import _read_unapplied_entries
 from nodes.raft import CommittedEntry, initialise_log
 from nodes.raft.log import INITIAL_INDEX, HardState, StoredEntry
-from nodes.raft.recovery import fit_to_store, recover_log
+from nodes.raft.recovery import align_log_with_store, recover_log
 from nodes.state import ReplicatedState
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
 from quiesce.v1.peer_pb2 import Command, LogEntry
@@ -40,16 +40,16 @@ def _varint(number: int) -> bytes:
     return out + bytes((number,))
 
 
-def stored(one: Entry) -> StoredEntry:
+def to_stored_entry(log_entry: Entry) -> StoredEntry:
     """Return an entry as raft-rs encodes it (eraftpb.Entry); a change of the members is a ConfChangeV2's context."""
-    head = b"\x10" + _varint(one.term) + b"\x18" + _varint(one.index)
+    head = b"\x10" + _varint(log_entry.term) + b"\x18" + _varint(log_entry.index)
     field = b"\x22"
-    if any(command.HasField("change_membership") for command in LogEntry.FromString(one.data).commands):
+    if any(command.HasField("change_membership") for command in LogEntry.FromString(log_entry.data).commands):
         head, field = b"\x08\x02" + head, b"\x32"
-    return StoredEntry(one.index, one.term, head + field + _varint(len(one.data)) + one.data)
+    return StoredEntry(log_entry.index, log_entry.term, head + field + _varint(len(log_entry.data)) + log_entry.data)
 
 
-def lost_node(
+def make_survivor_node(
     directory: Path,
     *entries: Sequence[Command],
     term: int = 3,
@@ -64,17 +64,17 @@ def lost_node(
     initialise_log(data.raft, voters=sorted(MEMBERS))
     log = [entry(INITIAL_INDEX + 1 + at, *commands, term=term) for at, commands in enumerate(entries)]
     opened = recover_log(data.raft).log
-    opened.append(HardState(term, 0, INITIAL_INDEX + committed), [stored(one) for one in log])
+    opened.append(HardState(term, 0, INITIAL_INDEX + committed), [to_stored_entry(one) for one in log])
     opened.close()
     if applied:
         state = ReplicatedState(directory, node_id)
         state.apply(log[:applied])
         state.close()
-    write_identity(directory, Identity(node_id, cluster_id, MEMBERS))
+    write_identity(directory, NodeIdentity(node_id, cluster_id, MEMBERS))
     return directory
 
 
-def tree(directory: Path) -> dict[str, bytes]:
+def read_tree(directory: Path) -> dict[str, bytes]:
     """Return every file of a directory; without its lock, and what RocksDB writes for people."""
     return {
         path.relative_to(directory).as_posix(): path.read_bytes()
@@ -83,14 +83,14 @@ def tree(directory: Path) -> dict[str, bytes]:
     }
 
 
-__all__ = ["MEMBERS", "lost_node", "stored", "tree", "write"]
+__all__ = ["MEMBERS", "make_survivor_node", "read_tree", "to_stored_entry", "write"]
 
 
 _SEGMENT_BYTES = 4096
 
 
 @dataclass(frozen=True)
-class Killed:
+class KilledNode:
     """A directory, and all that was acknowledged there."""
 
     path: Path
@@ -126,7 +126,7 @@ def commands() -> list[list[peer_pb2.Command]]:
     return found
 
 
-def killed_node(directory: Path) -> Killed:
+def make_killed_node(directory: Path) -> KilledNode:
     """Make it."""
     live = directory / "live"
     data = DataDirectory(live)
@@ -135,14 +135,14 @@ def killed_node(directory: Path) -> Killed:
     log = recover_log(data.raft, segment_bytes=_SEGMENT_BYTES).log
     state = ReplicatedState(live, 1)
     state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
-    write_identity(live, Identity(1, "shop", MEMBERS))
+    write_identity(live, NodeIdentity(1, "shop", MEMBERS))
     entries: list[Entry] = []
     epoch = 0
 
     def put(*these: peer_pb2.Command) -> list[tuple[int, peer_pb2.Outcome]]:
         one = entry(INITIAL_INDEX + 1 + len(entries), *these, term=2)
         entries.append(one)
-        log.append(HardState(2, 1, one.index), [stored(one)])
+        log.append(HardState(2, 1, one.index), [to_stored_entry(one)])
         return state.apply([CommittedEntry(one.index, one.term, one.data)])
 
     for number, these in enumerate(commands()):
@@ -153,16 +153,16 @@ def killed_node(directory: Path) -> Killed:
             drain = node_pb2.DrainRequest(node_id=1, owner="o", reason="r", ttl_ms=10_000_000)
             epoch = put(command(200, drain=drain))[0][1].lease.epoch
             put(command(200, checkpoint=node_pb2.CheckpointRequest(epoch=epoch)))
-    state.durable_index()
+    state.sync_applied_entries()
     # As after a SIGKILL: the data was written, and no file was closed.
     killed = directory / "killed"
     shutil.copytree(live, killed, symlinks=True)
     state.close()
     log.close()
-    return Killed(killed, entries, epoch)
+    return KilledNode(killed, entries, epoch)
 
 
-def started(directory: Path) -> ReplicatedState:
+def start_state(directory: Path) -> ReplicatedState:
     """Start a state as a node does, and bring it to the end of the log.
 
     Raises:
@@ -172,8 +172,8 @@ def started(directory: Path) -> ReplicatedState:
     try:
         recovered = recover_log(directory / "raft", segment_bytes=_SEGMENT_BYTES)
         try:
-            applied = fit_to_store(recovered, state.applied, str(directory / "store"))
-            state.apply(_entries(recovered, applied, directory / "raft"))
+            applied = align_log_with_store(recovered, state.applied, str(directory / "store"))
+            state.apply(_read_unapplied_entries(recovered, applied, directory / "raft"))
         finally:
             recovered.log.close()
     except BaseException:

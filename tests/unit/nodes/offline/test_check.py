@@ -12,43 +12,43 @@ from pathlib import Path
 import pytest
 
 from nodes.data_directory import DataDirectory, read_identity
-from nodes.offline.check import Examined, examine, extent_of
-from nodes.offline.check_files import NOT_DATA, Findings, examine_log
+from nodes.offline.check import DirectoryCheckResult, check_data_directory, measure_extent
+from nodes.offline.check_files import NON_DATA_FILES, Findings, check_raft_log
 from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 from nodes.store.rocksdb_files import check_manifest
-from nodes.store.store import directory_in_use
-from nodes.worker.walk import content_id_of
+from nodes.store.store import find_current_directory
+from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryInUse, FileUnusable, QuiesceError, Scope
-from quiesce.orientdb.links import property_types
-from quiesce.orientdb.sections import super_classes_first
-from quiesce.snapshot import MalformedObject
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.record_pb2 import RecordKind
-from tests.unit.nodes.offline.directories import Killed, killed_node, started
-from tests.unit.nodes.state.entries import content
-from tests.unit.nodes.store.rows import stored
+from quiesce_core.orientdb.links import collect_property_types
+from quiesce_core.orientdb.sections import sort_super_classes_first
+from quiesce_core.snapshot import MalformedObject
+from tests.unit.nodes.offline.directories import KilledNode, make_killed_node, start_state
+from tests.unit.nodes.state.entries import dump_store
+from tests.unit.nodes.store.rows import encode_rows
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Killed:
-    return killed_node(tmp_path_factory.mktemp("node"))
+def made(tmp_path_factory: pytest.TempPathFactory) -> KilledNode:
+    return make_killed_node(tmp_path_factory.mktemp("node"))
 
 
 @pytest.fixture
-def node(made: Killed, tmp_path: Path) -> Path:
+def node(made: KilledNode, tmp_path: Path) -> Path:
     return Path(shutil.copytree(made.path, tmp_path / "node"))
 
 
-def examined(node: Path, *, deep: bool = True) -> Examined:
-    return examine(DataDirectory(node), deep=deep, progress=lambda *_: None)
+def run_check(node: Path, *, deep: bool = True) -> DirectoryCheckResult:
+    return check_data_directory(DataDirectory(node), deep=deep, progress=lambda *_: None)
 
 
-def found(node: Path) -> list[str]:
-    return [finding.text() for finding in examined(node).findings.listed]
+def list_findings(node: Path) -> list[str]:
+    return [finding.to_text() for finding in run_check(node).findings.listed]
 
 
-def tree(directory: Path) -> dict[str, tuple[int, bytes]]:
+def read_tree(directory: Path) -> dict[str, tuple[int, bytes]]:
     return {
         str(path): (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
         for path in directory.rglob("*")
@@ -56,10 +56,10 @@ def tree(directory: Path) -> dict[str, tuple[int, bytes]]:
 
 
 @pytest.mark.parametrize("deep", [True, False])
-def test_a_sound_node_is_examined_and_left_alone(made: Killed, node: Path, deep: bool) -> None:
-    before = tree(node)
-    seen = examined(node, deep=deep)
-    assert tree(node) == before
+def test_healthy_node_passes_and_is_unchanged(made: KilledNode, node: Path, deep: bool) -> None:
+    before = read_tree(node)
+    seen = run_check(node, deep=deep)
+    assert read_tree(node) == before
     assert seen.findings.count == 0
     assert seen.findings.notes == []
     assert seen.log.last == (made.entries[-1].index, 2)
@@ -73,15 +73,15 @@ def test_a_sound_node_is_examined_and_left_alone(made: Killed, node: Path, deep:
     assert (seen.content.records, seen.content.entries, seen.content.outcomes) == expected
 
 
-def test_a_torn_tail_is_reported_stays_and_is_no_damage(node: Path) -> None:
+def test_torn_tail_is_noted_but_is_no_damage(node: Path) -> None:
     last = max((node / "raft").glob("*.log"))
     whole = last.read_bytes()
     last.write_bytes(whole[:-7])
     wal = max((node / "store").rglob("*.log"), key=lambda path: path.stat().st_size)
     wal.write_bytes(wal.read_bytes()[:-3])
-    before = tree(node)
-    seen = examined(node)
-    assert tree(node) == before
+    before = read_tree(node)
+    seen = run_check(node)
+    assert read_tree(node) == before
     assert seen.findings.count == 0
     assert [str(last) in note and "crash" in note for note in seen.findings.notes].count(True) == 1
     assert [str(wal) in note and "crash" in note for note in seen.findings.notes].count(True) == 1
@@ -97,8 +97,8 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
         data[3 if path.suffix == ".sst" else len(data) // 2] ^= 1
         path.unlink()
         path.write_bytes(data)
-    seen = examined(node)
-    places = {finding.where for finding in seen.findings.listed}
+    seen = run_check(node)
+    places = {finding.location for finding in seen.findings.listed}
     missed = {path for path in damaged if str(path) not in places}
     # If the keys of two damaged tables overlap, RocksDB reports one of them.
     assert missed < set(tables[:3])
@@ -107,7 +107,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
 
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
     change(node, lambda engine, batch: engine.delete_range(batch, PAGES, b"", b"\xff" * 18))
-    seen = examined(node)
+    seen = run_check(node)
     assert seen.findings.count == 119
     assert len(seen.findings.listed) == 100
 
@@ -115,7 +115,7 @@ def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
 def change(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
     """Write to a store behind the back of its state: RocksDB will find nothing wrong."""
     engine = Engine(node / "store" / "store-1")
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     alter(engine, batch)
     engine.write(batch)
     engine.flush()
@@ -128,7 +128,7 @@ def first(engine: Engine, family: str, prefix: bytes = b"") -> tuple[bytes, byte
 
 def put(family: str, key: bytes, value: bytes | None) -> Callable[[Engine, Batch], None]:
     def alter(engine: Engine, batch: Batch) -> None:
-        engine.target(batch, family)
+        engine.select_column_family(batch, family)
         if value is None:
             del batch[key]
         else:
@@ -207,21 +207,21 @@ def ids_to_be_given(engine: Engine, batch: Batch) -> None:
         (ids_to_be_given, ["its id 1 is still to be given"]),
     ],
 )
-def test_what_contradicts_itself_is_found(node: Path, alter: Callable[[Engine, Batch], None], said: list[str]) -> None:
+def test_inconsistent_content_is_found(node: Path, alter: Callable[[Engine, Batch], None], said: list[str]) -> None:
     change(node, alter)
-    texts = found(node)
+    texts = list_findings(node)
     for words in said:
         assert any(words in text for text in texts), texts
     assert all("store-1" in text for text in texts)
 
 
-def test_a_log_that_is_not_the_stores_is_found(node: Path) -> None:
+def test_log_of_another_store_is_found(node: Path) -> None:
     change(node, put(META, keys.APPLIED, keys.APPLIED_VALUE.pack(40, 9, 0)))
-    assert any("entry 40 has term 2" in text for text in found(node))
+    assert any("entry 40 has term 2" in text for text in list_findings(node))
 
 
 @pytest.mark.parametrize("lost", ["table", "manifest", "store"])
-def test_files_that_are_not_there_are_found(node: Path, lost: str) -> None:
+def test_missing_files_are_found(node: Path, lost: str) -> None:
     store = node / "store" / "store-1"
     if lost == "table":
         gone = min(store.glob("*.sst"))
@@ -233,16 +233,16 @@ def test_files_that_are_not_there_are_found(node: Path, lost: str) -> None:
         (node / "store" / "store-3").mkdir()
         gone = store
         shutil.rmtree(gone)
-    assert any(gone.name in text for text in found(node))
+    assert any(gone.name in text for text in list_findings(node))
 
 
-def test_the_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from nodes.offline.check_command import check
+def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    from quiesce_tools.cli.commands.check import check
 
     assert check.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert facts["sound"] is True
-    assert facts["last_index"] == examined(node).log.last[0]  # type: ignore[index]
+    assert facts["last_index"] == run_check(node).log.last[0]  # type: ignore[index]
     assert facts["examined"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])
@@ -261,16 +261,16 @@ def test_the_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def _output(form: str = "text") -> object:
-    from quiesce.cli.output import Output
+    from quiesce_tools.cli.output import Output
 
-    return Output(form=form)
+    return Output(output_format=form)
 
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 BLOB = RecordKind.RECORD_KIND_BLOB
 
 
-def loaded(path: Path, bodies: list[bytes]) -> Path:
+def load_documents(path: Path, bodies: list[bytes]) -> Path:
     """A store with one database of one cluster, in which these are."""
     loader = StoreLoader(path)
     database = Database(
@@ -282,7 +282,7 @@ def loaded(path: Path, bodies: list[bytes]) -> Path:
     database_id = loader.add_database(database)
     rows = [(position, 1, DOCUMENT, body) for position, body in enumerate(bodies)]
     rows.append((len(bodies), 1, BLOB, b'"#900:1"'))
-    loader.load_records(database_id, 7, stored(database_id, 7, rows))
+    loader.load_records(database_id, 7, encode_rows(database_id, 7, rows))
     loader.finish(5, 1, lambda _count: None)
     return path
 
@@ -292,29 +292,29 @@ def person(friend: str, kind: str = "x") -> bytes:
     return f'{{"@class":"Person","friend":"{friend}"{types}}}'.encode()
 
 
-def test_links_that_lead_nowhere_are_counted_and_texts_that_look_like_links_are_not(tmp_path: Path) -> None:
+def test_dangling_links_are_counted_and_link_like_strings_are_not(tmp_path: Path) -> None:
     bodies = [person("#7:1"), person("#7:99"), person("#-1:-1"), person("#40000:1"), person("#7:98", kind="")]
-    store = Store(loaded(tmp_path / "store", bodies))
+    store = Store(load_documents(tmp_path / "store", bodies))
     try:
-        store.checkpoint(tmp_path / "checkpoint")
+        store.create_checkpoint(tmp_path / "checkpoint")
     finally:
         store.close()
-    extent = extent_of(tmp_path / "checkpoint", lambda _done: None)
+    extent = measure_extent(tmp_path / "checkpoint", lambda _done: None)
     [people] = extent.databases
     assert (people.name, people.records, people.links, people.dangling_links) == ("people", 6, 1, 3)
     with CheckpointReader(tmp_path / "checkpoint") as reader:
-        assert extent.content_id == content_id_of(reader)
+        assert extent.content_id == compute_store_content_id(reader)
 
 
-def test_another_body_is_another_content(tmp_path: Path) -> None:
+def test_changed_body_changes_content_id(tmp_path: Path) -> None:
     ids = set()
     for number, friend in enumerate(("#7:0", "#7:1")):
-        store = Store(loaded(tmp_path / f"store-{number}", [person(friend)]))
+        store = Store(load_documents(tmp_path / f"store-{number}", [person(friend)]))
         try:
-            store.checkpoint(tmp_path / f"checkpoint-{number}")
+            store.create_checkpoint(tmp_path / f"checkpoint-{number}")
         finally:
             store.close()
-        ids.add(extent_of(tmp_path / f"checkpoint-{number}", lambda _done: None).content_id)
+        ids.add(measure_extent(tmp_path / f"checkpoint-{number}", lambda _done: None).content_id)
     assert len(ids) == 2
 
 
@@ -324,9 +324,9 @@ def test_superclasses_come_first_whatever_the_order() -> None:
         ClassDefinition(name="A", super_classes=["Missing"]),
         ClassDefinition(name="B", super_classes=["A"]),
     ]
-    assert [one.name for one in super_classes_first(classes)] == ["A", "B", "C"]
+    assert [one.name for one in sort_super_classes_first(classes)] == ["A", "B", "C"]
     classes[1].properties.add(name="friend", type="LINK")
-    assert property_types(classes)["C"] == {"friend": "LINK"}
+    assert collect_property_types(classes)["C"] == {"friend": "LINK"}
 
 
 FLIPS = int(os.environ.get("FLIPS", "24"))
@@ -335,16 +335,16 @@ MEANS_NOTHING = ("lock",)
 
 
 @pytest.fixture(scope="module")
-def killed(tmp_path_factory: pytest.TempPathFactory) -> Killed:
-    return killed_node(tmp_path_factory.mktemp("node"))
+def killed(tmp_path_factory: pytest.TempPathFactory) -> KilledNode:
+    return make_killed_node(tmp_path_factory.mktemp("node"))
 
 
 @pytest.fixture(scope="module")
-def truth(killed: Killed, tmp_path_factory: pytest.TempPathFactory) -> object:
+def truth(killed: KilledNode, tmp_path_factory: pytest.TempPathFactory) -> object:
     copy = Path(shutil.copytree(killed.path, tmp_path_factory.mktemp("truth") / "node"))
-    state = started(copy)
+    state = start_state(copy)
     try:
-        return content(state.store, progress=True)
+        return dump_store(state.store, progress=True)
     finally:
         state.close()
 
@@ -355,7 +355,9 @@ def files(directory: Path) -> list[Path]:
         path
         for path in found
         if path.name not in MEANS_NOTHING
-        and not (path.parts[0] in ("store", "checkpoints") and len(path.parts) > 2 and NOT_DATA.fullmatch(path.name))
+        and not (
+            path.parts[0] in ("store", "checkpoints") and len(path.parts) > 2 and NON_DATA_FILES.fullmatch(path.name)
+        )
     ]
 
 
@@ -367,7 +369,7 @@ def flip(path: Path, bit: int) -> None:
     path.write_bytes(data)
 
 
-def copied(killed: Killed, target: Path) -> Path:
+def copy_node(killed: KilledNode, target: Path) -> Path:
     """Copy the directory; tables that stay whole are linked, as are those that a checkpoint shares with the store."""
 
     def copy(source: str, path: str) -> str:
@@ -380,22 +382,22 @@ def copied(killed: Killed, target: Path) -> Path:
     return Path(shutil.copytree(killed.path, target, copy_function=copy))
 
 
-def test_what_was_examined_is_all_there_is(killed: Killed) -> None:
+def test_fixture_has_every_kind_of_file(killed: KilledNode) -> None:
     kinds = {path.parts[0] if len(path.parts) == 1 else path.parts[0] + path.suffix for path in files(killed.path)}
     assert kinds >= {"identity.json", "log_position", "raft.log", "store.sst", "store.log", "store", "checkpoints.sst"}
     assert len(list((killed.path / "raft").glob("*.log"))) > 3
     assert len(list((killed.path / "store").rglob("*.sst"))) > 4
 
 
-def test_bits_of_what_is_not_the_stores_own(killed: Killed, tmp_path: Path) -> None:
-    node = copied(killed, tmp_path / "node")
+def test_bit_flips_in_node_metadata_files(killed: KilledNode, tmp_path: Path) -> None:
+    node = copy_node(killed, tmp_path / "node")
     data = DataDirectory(node)
 
     def refused(path: Path) -> bool:
         if path.name.startswith("MANIFEST") or (path.name == "CURRENT" and path.parent.name != "store"):
             check_manifest(path.parent)
         elif path.name == "CURRENT":
-            directory_in_use(path.parent)
+            find_current_directory(path.parent)
         elif path.name == "log_position":
             data.read_log_position()
         else:
@@ -420,20 +422,20 @@ def test_bits_of_what_is_not_the_stores_own(killed: Killed, tmp_path: Path) -> N
             flip(path, bit)
 
 
-def test_bits_of_the_log(killed: Killed, tmp_path: Path) -> None:
-    node = copied(killed, tmp_path / "node")
+def test_bit_flips_in_log(killed: KilledNode, tmp_path: Path) -> None:
+    node = copy_node(killed, tmp_path / "node")
     rng = random.Random(3)
     for path in sorted((node / "raft").glob("*.log")):
         for bit in rng.sample(range(8 * path.stat().st_size), FLIPS):
             flip(path, bit)
             findings = Findings()
-            _, recovered = examine_log(node / "raft", findings)
+            _, recovered = check_raft_log(node / "raft", findings)
             assert recovered is None
-            assert [finding.where for finding in findings.listed] == [str(path)], f"bit {bit} of {path.name}"
+            assert [finding.location for finding in findings.listed] == [str(path)], f"bit {bit} of {path.name}"
             flip(path, bit)
 
 
-def test_bits_of_tables_and_wals(killed: Killed, truth: object, tmp_path: Path) -> None:
+def test_bit_flips_in_tables_and_wals(killed: KilledNode, truth: object, tmp_path: Path) -> None:
     rng = random.Random(FLIPS)
     candidates = [path for path in files(killed.path) if path.parts[0] != "raft" and path.suffix in (".sst", ".log")]
     candidates = [path for path in candidates if (killed.path / path).stat().st_size]
@@ -442,24 +444,24 @@ def test_bits_of_tables_and_wals(killed: Killed, truth: object, tmp_path: Path) 
         # Half of the bits are in the last part, which holds no records.
         size = 8 * (killed.path / name).stat().st_size
         bit = rng.randrange(size) if number % 2 else rng.randrange(max(0, size - 8 * 1100), size)
-        node = copied(killed, tmp_path / str(number))
+        node = copy_node(killed, tmp_path / str(number))
         flip(node / name, bit)
         what = f"bit {bit} of {name}"
-        found = examine(DataDirectory(node), deep=True, progress=lambda *_: None).findings
+        found = check_data_directory(DataDirectory(node), deep=True, progress=lambda *_: None).findings
         # Filters and properties of tables are not examined: if nothing was found, the node must start with everything.
-        problem = wrong(node, truth, may_refuse=found.count > 0)
+        problem = find_discrepancy(node, truth, may_refuse=found.count > 0)
         assert problem is None, f"{what}: {problem}"
         shutil.rmtree(node)
 
 
-def wrong(node: Path, truth: object, *, may_refuse: bool) -> str | None:
+def find_discrepancy(node: Path, truth: object, *, may_refuse: bool) -> str | None:
     """Start a node on its directory, and return what is wrong with its content, or None."""
     try:
-        state = started(node)
+        state = start_state(node)
     except QuiesceError as error:
         return None if may_refuse and error.scope is Scope.NODE else str(error)
     try:
-        return None if content(state.store, progress=True) == truth else "it serves something else"
+        return None if dump_store(state.store, progress=True) == truth else "it serves something else"
     except QuiesceError as error:
         return None if may_refuse and error.scope is Scope.NODE else str(error)
     finally:

@@ -15,13 +15,9 @@ from click.testing import CliRunner
 
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.offline import restore as node_module
-from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_into
-from nodes.offline.restore_command import restore
+from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
 from nodes.store import Store
-from nodes.worker.walk import content_id_of
-from quiesce.cli.commands.up import new_layout, read_layout
-from quiesce.cli.main import cli, run
-from quiesce.cli.output import Output
+from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import (
     DamagedObject,
     DamagedStore,
@@ -32,10 +28,14 @@ from quiesce.errors import (
     Unavailable,
     UnknownSnapshot,
 )
-from quiesce.repository import Repository, open_repository, verify_snapshot
-from quiesce.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce.v1.node_pb2 import RestoreProgress
-from tests.unit.nodes.worker.snapshots import MemoryStore, changed_bytes, take, world
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
+from quiesce_tools.cli.commands.restore import restore
+from quiesce_tools.cli.commands.up import build_layout, read_layout
+from quiesce_tools.cli.main import cli, run
+from quiesce_tools.cli.output import Output
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, check_byte_flips, take_snapshot
 
 MEMBERS = {1: "127.0.0.1:7101", 2: "127.0.0.1:7102"}
 
@@ -43,15 +43,15 @@ MEMBERS = {1: "127.0.0.1:7101", 2: "127.0.0.1:7102"}
 @pytest.fixture
 def repository(tmp_path: Path) -> Repository:
     opened = open_repository(tmp_path / "repository", create=True)
-    take(world(), opened, "s1")
+    take_snapshot(build_sample_store(), opened, "s1")
     return opened
 
 
 def contents(data: Path) -> dict[tuple[str, int, int], tuple[int, int, bytes]]:
     store = Store(data / "store")
     found = {}
-    with store.view() as view:
-        for database in view.databases():
+    with store.open_view() as view:
+        for database in view.list_databases():
             for cluster in database.clusters:
                 for batch in view.scan_cluster(database.name, cluster.id):
                     for record in batch:
@@ -62,7 +62,7 @@ def contents(data: Path) -> dict[tuple[str, int, int], tuple[int, int, bytes]]:
 
 
 def expected(store: MemoryStore) -> dict[tuple[str, int, int], tuple[int, int, bytes]]:
-    names = {database.id: database.name for database in store.databases()}
+    names = {database.id: database.name for database in store.list_databases()}
     return {(names[key[0]], *key[1:]): value for key, value in store.records.items()}
 
 
@@ -70,17 +70,17 @@ def names(directory: Path) -> list[str]:
     return sorted(entry.name for entry in directory.iterdir())
 
 
-def test_a_node_of_a_new_cluster_with_the_old_records(repository: Repository, tmp_path: Path) -> None:
-    manifest = repository.find("s1")
+def test_restore_creates_node_of_new_cluster_with_old_records(repository: Repository, tmp_path: Path) -> None:
+    manifest = repository.find_snapshot("s1")
     progress: list[bool] = []
-    report = restore_into(
+    report = restore_node(
         tmp_path / "n1", repository, "latest", 1, "new", MEMBERS, lambda told: progress.append(told.done)
     )
-    assert contents(tmp_path / "n1") == expected(world())
+    assert contents(tmp_path / "n1") == expected(build_sample_store())
     assert report.manifest == manifest
     assert (report.index, report.term) == (manifest.log_position.index + 1_000_000_000, manifest.log_position.term + 1)
     with_view = Store(tmp_path / "n1" / "store")
-    with with_view.view() as view:
+    with with_view.open_view() as view:
         assert view.applied == (report.index, report.term)
     with_view.close()
     identity = read_identity(tmp_path / "n1")
@@ -91,22 +91,22 @@ def test_a_node_of_a_new_cluster_with_the_old_records(repository: Repository, tm
     assert names(tmp_path / "n1") == ["identity.json", "raft", "store"]
 
 
-def test_a_directory_that_holds_something_is_left_alone(repository: Repository, tmp_path: Path) -> None:
+def test_non_empty_directory_is_refused(repository: Repository, tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "thesis.odt").touch()
     with pytest.raises(DirectoryNotEmpty):
-        restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
-    restore_into(tmp_path / "n2", repository, "s1", 2, "new", MEMBERS)
+        restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+    restore_node(tmp_path / "n2", repository, "s1", 2, "new", MEMBERS)
     before = contents(tmp_path / "n2")
     with pytest.raises(DirectoryNotEmpty):
-        restore_into(tmp_path / "n2", repository, "s1", 2, "newer", MEMBERS)
+        restore_node(tmp_path / "n2", repository, "s1", 2, "newer", MEMBERS)
     assert contents(tmp_path / "n2") == before
     assert names(tmp_path / "n1") == ["thesis.odt"]
 
 
-def test_no_such_snapshot_makes_no_directory(repository: Repository, tmp_path: Path) -> None:
+def test_unknown_snapshot_creates_no_directory(repository: Repository, tmp_path: Path) -> None:
     with pytest.raises(UnknownSnapshot):
-        restore_into(tmp_path / "n1", repository, "s9", 1, "new", MEMBERS)
+        restore_node(tmp_path / "n1", repository, "s9", 1, "new", MEMBERS)
     assert not (tmp_path / "n1").exists()
 
 
@@ -122,11 +122,11 @@ def test_damage_leaves_nothing_and_a_second_try_in_the_same_process_works(
 ) -> None:
     pack, data = damage(repository)
     with pytest.raises(DamagedObject, match=pack.name):
-        restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+        restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert names(tmp_path / "n1") == []
     pack.write_bytes(data)
-    restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
-    assert contents(tmp_path / "n1") == expected(world())
+    restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+    assert contents(tmp_path / "n1") == expected(build_sample_store())
 
 
 class Killed(BaseException):
@@ -134,7 +134,7 @@ class Killed(BaseException):
 
 
 @pytest.mark.parametrize("step", ["StoreLoader", "content_id_of", "initialise_log", "write_identity"])
-def test_a_crash_at_any_step_leaves_no_node_and_the_next_restore_begins_anew(
+def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     def kill(*_: object, **__: object) -> None:
@@ -143,7 +143,7 @@ def test_a_crash_at_any_step_leaves_no_node_and_the_next_restore_begins_anew(
     with monkeypatch.context() as patch:
         patch.setattr(node_module, step, kill)
         # A process that is killed cleans nothing up.
-        begin = DataDirectory.begin
+        begin = DataDirectory.begin_initialization
         calls = []
 
         def begin_once(self: DataDirectory) -> None:
@@ -152,13 +152,13 @@ def test_a_crash_at_any_step_leaves_no_node_and_the_next_restore_begins_anew(
                 raise Killed
             begin(self)
 
-        patch.setattr(DataDirectory, "begin", begin_once)
+        patch.setattr(DataDirectory, "begin_initialization", begin_once)
         with pytest.raises(Killed):
-            restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+            restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert read_identity(tmp_path / "n1") is None
     assert names(tmp_path / "n1") != []
-    restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
-    assert contents(tmp_path / "n1") == expected(world())
+    restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+    assert contents(tmp_path / "n1") == expected(build_sample_store())
     assert names(tmp_path / "n1") == ["identity.json", "raft", "store"]
 
 
@@ -172,20 +172,20 @@ def test_a_store_that_does_not_read_back_as_the_snapshot_is_refused(
 
     monkeypatch.setattr(node_module.StoreLoader, "load_records", forgetful)
     with pytest.raises(DamagedStore, match="content id"):
-        restore_into(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
+        restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert names(tmp_path / "n1") == []
 
 
 def test_segments_in_the_wrong_order_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Reversed(MemoryStore):
-        def segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
-            return reversed(list(super().segments(database_id, cluster, page)))
+        def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
+            return reversed(list(super().iter_page_segments(database_id, cluster, page)))
 
-    monkeypatch.setattr("quiesce.snapshot.pages.SEGMENT_BYTES", 300)
-    store = world(pages=1)
-    take(Reversed(store.definitions, store.records, store.stamps, store.index), tmp_path / "repository", "s1")
+    monkeypatch.setattr("quiesce_core.snapshot.pages.SEGMENT_BYTES", 300)
+    store = build_sample_store(pages=1)
+    take_snapshot(Reversed(store.definitions, store.records, store.stamps, store.index), tmp_path / "repository", "s1")
     with pytest.raises(DamagedObject, match="earlier segment"):
-        restore_into(tmp_path / "n1", tmp_path / "repository", "s1", 1, "new", MEMBERS)
+        restore_node(tmp_path / "n1", tmp_path / "repository", "s1", 1, "new", MEMBERS)
 
 
 @pytest.fixture
@@ -199,25 +199,25 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(mounted)], check=True)
 
 
-def test_a_node_whose_disk_is_full(tmp_path: Path, small_disk: Path) -> None:
-    store = world()
+def test_restore_onto_full_disk_fails(tmp_path: Path, small_disk: Path) -> None:
+    store = build_sample_store()
     for position in range(700, 900):
         store.put(1, 3, position, os.urandom(8_000))
-    take(store, tmp_path / "repository", "s1")
+    take_snapshot(store, tmp_path / "repository", "s1")
     with pytest.raises(DiskFailed, match="No space left"):
-        restore_into(small_disk, tmp_path / "repository", "s1", 1, "new", MEMBERS)
+        restore_node(small_disk, tmp_path / "repository", "s1", 1, "new", MEMBERS)
     assert names(small_disk) == []
 
 
-def test_a_data_directory_that_cannot_be_made(repository: Repository, tmp_path: Path) -> None:
+def test_uncreatable_data_directory_fails(repository: Repository, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed, match="Not a directory"):
-        restore_into(tmp_path / "file" / "n1", repository, "s1", 1, "new", MEMBERS)
+        restore_node(tmp_path / "file" / "n1", repository, "s1", 1, "new", MEMBERS)
 
 
-def test_a_whole_cluster(repository: Repository, tmp_path: Path) -> None:
+def test_restore_of_whole_cluster(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
-    layout = new_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
+    layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
     report = restore_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "node-2", "node-3", "up.lock"]
     assert read_layout(directory) == layout
@@ -228,9 +228,9 @@ def test_a_whole_cluster(repository: Repository, tmp_path: Path) -> None:
         assert (identity.node_id, identity.cluster_id, dict(identity.members)) == (
             node_id, read_identity(directory / "node-1").cluster_id, dict(layout.members),
         )  # fmt: skip
-        assert contents(data) == expected(world())
+        assert contents(data) == expected(build_sample_store())
         assert names(data) == ["identity.json", "raft", "store"]
-    assert report.records == len(world().records)
+    assert report.records == len(build_sample_store().records)
     files = list((directory / "node-1" / "store").rglob("*.sst"))
     assert files
     assert all(path.stat().st_nlink == 1 for path in files)
@@ -239,7 +239,7 @@ def test_a_whole_cluster(repository: Repository, tmp_path: Path) -> None:
 def test_a_cluster_that_cannot_be_restored_leaves_nothing(repository: Repository, tmp_path: Path) -> None:
     damage(repository)
     directory = tmp_path / "new"
-    layout = new_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
+    layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
     with pytest.raises(DamagedObject):
         restore_cluster(directory, repository, "s1", layout)
     assert not directory.exists()
@@ -249,11 +249,9 @@ def test_a_cluster_that_cannot_be_restored_leaves_nothing(repository: Repository
     assert names(directory) == ["up.lock"]
 
 
-def test_a_cluster_is_not_restored_over_another_or_beside_a_second_restore(
-    repository: Repository, tmp_path: Path
-) -> None:
+def test_restore_refuses_existing_cluster_and_concurrent_restore(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
-    layout = new_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
+    layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
 
     def again(_: RestoreProgress) -> None:
         with pytest.raises(DirectoryInUse):
@@ -264,24 +262,24 @@ def test_a_cluster_is_not_restored_over_another_or_beside_a_second_restore(
     (directory / "restore.unfinished").touch()
     with pytest.raises(DirectoryNotEmpty):
         restore_cluster(directory, repository, "s1", layout)
-    assert contents(directory / "node-1") == expected(world())
+    assert contents(directory / "node-1") == expected(build_sample_store())
 
 
-def test_a_restore_of_a_cluster_that_was_killed_is_begun_anew(repository: Repository, tmp_path: Path) -> None:
+def test_killed_cluster_restore_can_be_repeated(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
     (directory / "node-7" / "store").mkdir(parents=True)
     (directory / "restore.unfinished").touch()
-    layout = new_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
+    layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
     restore_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "up.lock"]
 
 
-def test_the_command(repository: Repository, tmp_path: Path) -> None:
+def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
     arguments = ["latest", "--repository", repository.location, "--data", str(directory), "--nodes", "2"]
     before = os.umask(0o022)
     try:
-        done = CliRunner().invoke(restore, arguments, obj=Output(form="json"), catch_exceptions=False)
+        done = CliRunner().invoke(restore, arguments, obj=Output(output_format="json"), catch_exceptions=False)
     finally:
         os.umask(before)
     assert done.exit_code == 0, done.output
@@ -289,9 +287,9 @@ def test_the_command(repository: Repository, tmp_path: Path) -> None:
     *progress, result = map(json.loads, done.stdout.splitlines())
     # A long step has its own bar. Otherwise the command would seem to stand still after the last page.
     assert list(dict.fromkeys(one["title"] for one in progress)) == ["Restore", "Build indexes", "Check", "Copy"]
-    assert (result["snapshot_id"], result["records"]) == ("s1", len(world().records))
+    assert (result["snapshot_id"], result["records"]) == ("s1", len(build_sample_store().records))
     assert result["members"] == {"1": "127.0.0.1:7101", "2": "127.0.0.1:7102"}
-    assert contents(directory / "node-2") == expected(world())
+    assert contents(directory / "node-2") == expected(build_sample_store())
 
 
 @pytest.mark.parametrize(
@@ -307,7 +305,7 @@ def test_the_command(repository: Repository, tmp_path: Path) -> None:
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"], Unavailable),
     ],
 )
-def test_what_the_command_refuses(
+def test_restore_command_refuses_invalid_usage(
     repository: Repository, tmp_path: Path, arguments: list[str], error: type[Exception]
 ) -> None:
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
@@ -317,9 +315,9 @@ def test_what_the_command_refuses(
     assert not (tmp_path / "new").exists()
 
 
-def test_policies_and_known_repositories_come_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_policies_and_known_repositories_are_restored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     repository = open_repository(tmp_path / "repository", create=True)
-    manifest, _ = take(world(pages=1), repository, "s1", publish=False)
+    manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
     policies = [PolicyDocument("nightly", "{}"), PolicyDocument("weekly", "{}")]
     known = [ProtectionDocument("/backups", "{}")]
     repository.publish_manifest(msgspec.structs.replace(manifest, policies=policies, repositories=known))
@@ -327,8 +325,8 @@ def test_policies_and_known_repositories_come_back(tmp_path: Path, capsys: pytes
     assert run(words) == 0
     assert "Policies restored, and paused: nightly, weekly." in capsys.readouterr().out
     store = Store(tmp_path / "new" / "node-2" / "store")
-    with store.view() as view:
-        [system] = [database for database in view.databases() if database.name == "system"]
+    with store.open_view() as view:
+        [system] = [database for database in view.list_databases() if database.name == "system"]
         assert [one.name for one in system.indexes if one.maintained] == ["Policy.name", "Protection.location"]
         [cluster] = next(one.cluster_ids for one in system.classes if one.name == "Policy")
         records = [record for batch in view.scan_cluster("system", cluster) for record in batch]
@@ -341,14 +339,14 @@ def test_policies_and_known_repositories_come_back(tmp_path: Path, capsys: pytes
     assert run(["check", str(tmp_path / "new" / "node-2")]) == 0
 
 
-def test_a_snapshot_of_before_says_that_it_has_no_policies(
+def test_old_snapshot_reports_missing_policies(
     repository: Repository, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["restore", "s1", f"--repository={repository.location}", f"--data={tmp_path / 'new'}"]) == 0
     assert "does not contain the policies" in capsys.readouterr().out
 
 
-def loaded(root: Path, progress: list[RestoreProgress] | None = None) -> MemoryStore:
+def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) -> MemoryStore:
     repository = open_repository(root)
     store = MemoryStore()
 
@@ -358,66 +356,66 @@ def loaded(root: Path, progress: list[RestoreProgress] | None = None) -> MemoryS
             kept.CopyFrom(report)
             progress.append(kept)
 
-    SnapshotLoad(repository, repository.find("latest"), tell).run(store)
+    SnapshotLoad(repository, repository.find_snapshot("latest"), tell).run(store)
     return store
 
 
-def test_every_record_is_there(tmp_path: Path) -> None:
-    store = world()
+def test_load_yields_every_record(tmp_path: Path) -> None:
+    store = build_sample_store()
     store.put(1, 3, 5000, b"\x00\xff" * 10, version=2**32 - 1)
-    manifest, _ = take(store, tmp_path, "s1")
+    manifest, _ = take_snapshot(store, tmp_path, "s1")
     progress: list[RestoreProgress] = []
-    restored = loaded(tmp_path, progress)
-    names = {database.name: database.id for database in restored.databases()}
-    original = {database.name: database.id for database in store.databases()}
+    restored = load_into_memory(tmp_path, progress)
+    names = {database.name: database.id for database in restored.list_databases()}
+    original = {database.name: database.id for database in store.list_databases()}
     for name in ("world", "atlas"):
         there = {key[1:]: value for key, value in restored.records.items() if key[0] == names[name]}
         here = {key[1:]: value for key, value in store.records.items() if key[0] == original[name]}
         assert there == here
-    assert content_id_of(restored) == manifest.content_id
+    assert compute_store_content_id(restored) == manifest.content_id
     assert progress[-1].pages_done == progress[-1].pages_total == manifest.table.rows
     assert progress[-1].records == len(store.records)
 
 
-def test_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quiesce.snapshot.containers.PACK_BYTES", 500)
-    store = world()
+def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_core.snapshot.containers.PACK_BYTES", 500)
+    store = build_sample_store()
     for number in range(12):
-        take(store, tmp_path, f"s{number}")
+        take_snapshot(store, tmp_path, f"s{number}")
         for page in range(number % 4, 4, 2):
             store.put(1 + number % 2, 3, page * 1024 + 500 + number, b"more" * number)
-    manifest, _ = take(store, tmp_path, "s99")
+    manifest, _ = take_snapshot(store, tmp_path, "s99")
     assert len(manifest.packs) > 6
-    restored = loaded(tmp_path)
-    assert content_id_of(restored) == manifest.content_id
+    restored = load_into_memory(tmp_path)
+    assert compute_store_content_id(restored) == manifest.content_id
     assert len(restored.records) == len(store.records)
     assert verify_snapshot(open_repository(tmp_path), "s99").records == len(store.records)
 
 
 def test_any_one_byte_changed_in_the_repository_is_found_and_named(tmp_path: Path) -> None:
-    take(world(pages=1, per_page=3), tmp_path, "s1")
-    assert changed_bytes(tmp_path, loaded) > 2000
+    take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
+    assert check_byte_flips(tmp_path, load_into_memory) > 2000
 
 
-def test_a_loader_that_does_not_take_everything_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    take(world(), tmp_path, "s1")
+def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    take_snapshot(build_sample_store(), tmp_path, "s1")
     monkeypatch.setattr(MemoryStore, "load_records", lambda self, database_id, cluster, records: next(iter(records)))
     with pytest.raises(AssertionError, match="the loader took"):
-        loaded(tmp_path)
+        load_into_memory(tmp_path)
 
 
-def test_no_snapshot_is_half_believed(tmp_path: Path) -> None:
-    manifest, _ = take(world(), tmp_path, "s1")
+def test_missing_pack_fails_the_load(tmp_path: Path) -> None:
+    manifest, _ = take_snapshot(build_sample_store(), tmp_path, "s1")
     pack = tmp_path / "packs" / manifest.packs[0].digest[:2] / f"{manifest.packs[0].digest}.pack"
     pack.unlink()
     with pytest.raises(DamagedObject, match="it is missing"):
-        loaded(tmp_path)
+        load_into_memory(tmp_path)
 
 
-def test_restore_without_an_answer_names_the_certificates(
+def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("nodes.offline.restore_command.TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_tools.cli.commands.restore.TIMEOUT_S", 0.2)
     assert run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"]) == Unavailable.exit_code
     assert "QUIESCE_CERTIFICATES" in capsys.readouterr().err

@@ -15,12 +15,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from quiesce.repository import open_repository
-from quiesce.snapshot import DATABASE_PAGE
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce_core.repository import open_repository
+from quiesce_core.snapshot import DATABASE_PAGE
 from tests.sampling import EXHAUSTIVE
-from tests.unit.nodes.offline.restored import back_up, new_replica, restored_replica
+from tests.unit.nodes.offline.restored import back_up, new_replica, restore_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, new_class, write
 
@@ -84,7 +84,7 @@ def without_log_index(database: db.Database) -> db.Database:
     return database
 
 
-def answer(outcome: Outcome) -> Outcome:
+def normalize_outcome(outcome: Outcome) -> Outcome:
     """Return an outcome without log indexes, which a restore changes on purpose."""
     if outcome.HasField("database"):
         without_log_index(outcome.database)
@@ -96,16 +96,16 @@ def answer(outcome: Outcome) -> Outcome:
 def stored_state(replica: Replica) -> dict[str, object]:
     """Return what reads can see, and the counters from which new ids come."""
     store = replica.state.store
-    with store.view() as view:
-        databases = [without_log_index(database) for database in view.databases()]
+    with store.open_view() as view:
+        databases = [without_log_index(database) for database in view.list_databases()]
     scan = store.engine.scan
     return {
         "databases": databases,
-        "records": list(scan(RECORDS, b"", keys.after(b""))),
-        "indexes": list(scan(INDEXES, b"", keys.after(b""))),
+        "records": list(scan(RECORDS, b"", keys.get_prefix_end(b""))),
+        "indexes": list(scan(INDEXES, b"", keys.get_prefix_end(b""))),
         "allocation": [store.engine.get(META, keys.allocation_key(database.id)) for database in databases],
         "positions": [
-            row for database in databases for row in scan(META, *keys.counters_range(database.id)) if any(row[1])
+            row for database in databases for row in scan(META, *keys.get_counters_range(database.id)) if any(row[1])
         ],
         "next database": store.state.next_database,
     }
@@ -137,10 +137,10 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
     def apply(self, *commands: Command) -> None:
         self.commands_since_snapshot += 1
-        outcomes = list(map(answer, self.original(*commands)))
+        outcomes = list(map(normalize_outcome, self.original(*commands)))
         assert "UNEXPECTED_FAULT" not in [outcome.failure.reason for outcome in outcomes]
         if self.restored is not None:
-            assert list(map(answer, self.restored(*commands))) == outcomes
+            assert list(map(normalize_outcome, self.restored(*commands))) == outcomes
 
     def compare(self) -> None:
         if self.restored is not None:
@@ -152,7 +152,7 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
     def change_record(self, name: str, choice: int, operation: Callable[[int, int, str | None], Any]) -> None:
         definition = self.definition(name)
-        rows = list(self.original.state.store.engine.scan(RECORDS, *keys.database_range(definition.id)))
+        rows = list(self.original.state.store.engine.scan(RECORDS, *keys.get_database_range(definition.id)))
         if rows:
             _, cluster, position = keys.RECORD.unpack(rows[choice % len(rows)][0])
             owner = next((owner.name for owner in definition.classes if cluster in owner.cluster_ids), None)
@@ -183,10 +183,10 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
     @rule(name=DATABASES, index=NEW_INDEXES, steps=st.integers(0, 4))
     def build_index_in_steps(self, name: str, index: db.SchemaChange, steps: int) -> None:
-        self.apply(entries.in_steps(index, database=name))
+        self.apply(entries.alter_in_steps(index, database=name))
         definition = self.definition(name)
         for index_id in [index.id for index in definition.indexes if index.HasField("build")]:
-            self.apply(*[entries.build(index_id, 3, database=definition.id)] * steps)
+            self.apply(*[entries.build_index_step(index_id, 3, database=definition.id)] * steps)
 
     @rule(name=DATABASES, records=st.lists(st.tuples(CLASSES, DOCUMENTS), min_size=1, max_size=4))
     def insert(self, name: str, records: list[tuple[str, dict[str, Any]]]) -> None:
@@ -248,8 +248,8 @@ class OriginalAndRestored(RuleBasedStateMachine):
         assert manifest.source is not None
         for index in manifest.source.unbuilt_indexes:
             event("unbuilt index")
-            self.original.ok(alter(db.SchemaChange(drop_index=index.name), database=index.database))
-        self.restored = restored_replica(self.directory / manifest.snapshot_id, self.repository, manifest.snapshot_id)
+            self.original.apply_ok(alter(db.SchemaChange(drop_index=index.name), database=index.database))
+        self.restored = restore_replica(self.directory / manifest.snapshot_id, self.repository, manifest.snapshot_id)
         self.compare()
 
 

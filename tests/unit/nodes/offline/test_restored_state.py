@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 from nodes.store import CheckpointReader, keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import content_id_of
-from quiesce.cli.main import run
+from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import ExitCode, InvalidRequest
-from quiesce.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
-from quiesce.snapshot import DATABASE_PAGE, Manifest
-from quiesce.snapshot.omissions import NEVER_INCLUDED
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
-from tests.unit.nodes.offline.restored import back_up, new_replica, restored_replica
+from quiesce_core.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
+from quiesce_core.snapshot import DATABASE_PAGE, Manifest
+from quiesce_core.snapshot.omissions import NEVER_INCLUDED
+from quiesce_tools.cli.main import run
+from tests.unit.nodes.offline.restored import back_up, new_replica, restore_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, new_index
 
@@ -37,14 +37,14 @@ def repository(tmp_path: Path) -> Repository:
 def people(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Replica]:
     """A database with class A in record cluster 6. An indirect parameter is the level."""
     replica = new_replica(tmp_path / "original", *getattr(request, "param", ()))
-    replica.ok(new_database(), alter(new_class("A")))
+    replica.apply_ok(new_database(), alter(new_class("A")))
     yield replica
     replica.state.close()
 
 
-def restored(replica: Replica, repository: Repository) -> Replica:
+def back_up_and_restore(replica: Replica, repository: Repository) -> Replica:
     back_up(replica, repository, "s1")
-    return restored_replica(replica.directory.parent / "restored", repository, "s1")
+    return restore_replica(replica.directory.parent / "restored", repository, "s1")
 
 
 def restore_arguments(repository: Repository) -> list[str]:
@@ -60,10 +60,10 @@ def printed_options(error: str) -> list[str]:
 
 def take_over_dictionary_keys(replica: Replica) -> None:
     """Give key `a` to the lower record id, and delete key `b` with its owner."""
-    replica.ok(alter(new_index("A", "k", kind="DICTIONARY")))
+    replica.apply_ok(alter(new_index("A", "k", kind="DICTIONARY")))
     replica.write(*(create("A", k=key) for key in "xabb"))
     replica.write(entries.update(6, 0, body("A", k="a")), entries.delete(6, 3))
-    assert replica.index("A.k") == [(b"\x02a\x00\x00", 6, 0)]
+    assert replica.read_index("A.k") == [(b"\x02a\x00\x00", 6, 0)]
 
 
 @pytest.mark.parametrize(
@@ -72,54 +72,56 @@ def take_over_dictionary_keys(replica: Replica) -> None:
 def test_used_and_reserved_cluster_ids_are_not_used_again(
     people: Replica, repository: Repository, change: db.SchemaChange
 ) -> None:
-    people.ok(alter(change))
+    people.apply_ok(alter(change))
     clusters = [
-        replica.ok(alter(new_class("Salary")))[0].database.clusters[-1].id
-        for replica in (restored(people, repository), people)
+        replica.apply_ok(alter(new_class("Salary")))[0].database.clusters[-1].id
+        for replica in (back_up_and_restore(people, repository), people)
     ]
     assert clusters[0] == clusters[1] > 6
 
 
 def test_positions_of_a_dropped_cluster_continue(people: Replica, repository: Repository) -> None:
     people.write(create("A"), create("A"))
-    people.ok(alter(new_class("B"), db.SchemaChange(drop_class="A")))
+    people.apply_ok(alter(new_class("B"), db.SchemaChange(drop_class="A")))
     again = db.SchemaChange(create_cluster=db.RecordCluster(id=6, name="again"))
-    assert restored(people, repository).ok(alter(again))[0].database.clusters[6].next_position == 2
+    assert back_up_and_restore(people, repository).apply_ok(alter(again))[0].database.clusters[6].next_position == 2
 
 
 def test_database_ids_continue_although_system_is_new(people: Replica, repository: Repository, tmp_path: Path) -> None:
-    people.ok(new_database("system"), new_database("gone"), command(drop_database=db.DropDatabaseRequest(name="gone")))
+    people.apply_ok(
+        new_database("system"), new_database("gone"), command(drop_database=db.DropDatabaseRequest(name="gone"))
+    )
     manifest = back_up(people, repository, "s1")
     repository.publish_manifest(replace(manifest, snapshot_id="s2", policies=[]))
-    replica = restored_replica(tmp_path / "restored", repository, "s2")
-    assert replica.refused(new_database("system"))[0] == "DATABASE_EXISTS"
-    assert replica.ok(new_database("next"))[0].database.id == 4
+    replica = restore_replica(tmp_path / "restored", repository, "s2")
+    assert replica.apply_refused(new_database("system"))[0] == "DATABASE_EXISTS"
+    assert replica.apply_ok(new_database("next"))[0].database.id == 4
 
 
 def test_dictionary_keys_keep_their_owners(people: Replica, repository: Repository) -> None:
     take_over_dictionary_keys(people)
-    assert restored(people, repository).index("A.k") == people.index("A.k")
+    assert back_up_and_restore(people, repository).read_index("A.k") == people.read_index("A.k")
     verify_snapshot(repository, "s1")
 
 
 @pytest.mark.parametrize("people", [(2,)], indirect=True)
 def test_a_dictionary_key_that_awaits_its_rebuild_is_kept(people: Replica, repository: Repository) -> None:
     fields = [db.IndexField(name="k", key_type="STRING", collate="ci")]
-    people.ok(alter(new_index("A", "k", kind="DICTIONARY", fields=fields)))
+    people.apply_ok(alter(new_index("A", "k", kind="DICTIONARY", fields=fields)))
     people.write(create("A", k="\ua7cb"))
-    expected = people.index("A.k")
+    expected = people.read_index("A.k")
     # Version 0.2.0 on Python 3.14 has folded this letter.
     engine = people.state.store.engine
-    [(key, rid)] = entries.content(people.state.store)[INDEXES]
-    batch = engine.new_batch()
+    [(key, rid)] = entries.dump_store(people.state.store)[INDEXES]
+    batch = engine.create_batch()
     engine.add_changes(batch, {INDEXES: {key: None, key.replace("\ua7cb".encode(), "\u0264".encode()): rid}})
     engine.write(batch)
-    people.ok(command(raise_level=ClusterLevel(level=3, version="test")))
-    assert restored(people, repository).index("A.k") == expected
+    people.apply_ok(command(raise_level=ClusterLevel(level=3, version="test")))
+    assert back_up_and_restore(people, repository).read_index("A.k") == expected
 
 
 def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repository: Repository) -> None:
-    people.ok(alter(new_index("A", "k", kind="DICTIONARY")))
+    people.apply_ok(alter(new_index("A", "k", kind="DICTIONARY")))
     people.write(*(create("A", k=str(number // 2)) for number in range(4000)))
     people.write(*(entries.delete(6, position) for position in range(1, 4000, 4)))
     first = back_up(people, repository, "s1")
@@ -132,7 +134,7 @@ def test_a_change_of_one_owner_uploads_one_owner_page(people: Replica, repositor
 @pytest.mark.parametrize("people", [(2,)], indirect=True)
 def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository: Repository, capsys: Capture) -> None:
     take_over_dictionary_keys(people)
-    people.ok(alter(new_class("B")), alter(db.SchemaChange(drop_class="B")))
+    people.apply_ok(alter(new_class("B")), alter(db.SchemaChange(drop_class="B")))
     manifest = back_up(people, repository, "s1")
     table = repository.read_table(manifest)
     [row] = [row for row in table.rows if row.cluster == DATABASE_PAGE]
@@ -144,22 +146,22 @@ def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository
     assert "owners of DICTIONARY keys" in printed
     # A drill computes the content id again after the level has risen.
     replica = new_replica(people.directory.parent / "new" / "node-1")
-    replica.state.store.checkpoint(people.directory / "risen")
+    replica.state.store.create_checkpoint(people.directory / "risen")
     with CheckpointReader(people.directory / "risen") as reader:
-        assert content_id_of(reader) == manifest.content_id
+        assert compute_store_content_id(reader) == manifest.content_id
 
 
 @pytest.mark.parametrize("people", [(2,), (3,)], indirect=True)
 @pytest.mark.parametrize("oversize", [3.4028234e38, -3.4028234e38])
 def test_the_largest_float_restores(people: Replica, repository: Repository, oversize: float) -> None:
-    [outcome] = people.ok(alter(new_class("B", oversize=oversize)))
-    with restored(people, repository).state.store.view() as view:
-        assert view.database("people").classes == outcome.database.classes
+    [outcome] = people.apply_ok(alter(new_class("B", oversize=oversize)))
+    with back_up_and_restore(people, repository).state.store.open_view() as view:
+        assert view.get_database("people").classes == outcome.database.classes
 
 
 def test_show_and_restore_name_what_is_left_out(people: Replica, repository: Repository, capsys: Capture) -> None:
     people.write(create("A", k="same"), create("A", k="same"))
-    people.ok(entries.in_steps(new_index("A", "k"), new_index("A", "n")), entries.build(1, 10))
+    people.apply_ok(entries.alter_in_steps(new_index("A", "k"), new_index("A", "n")), entries.build_index_step(1, 10))
     back_up(people, repository, "s1")
     for arguments in (
         ["snapshots", "show", "s1", f"--repository={repository.location}"],
@@ -180,11 +182,11 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     take_over_dictionary_keys(people)
     index = new_index("A", "name")
     index.create_index.name, index.create_index.nulls_ignored = "it's $A/name", True
-    people.ok(alter(index))
+    people.apply_ok(alter(index))
     people.write(create("A", name="a"), create("A", name="b"))
     # No write is accepted that does this. An older version with other rules for keys can leave such records.
     engine = people.state.store.engine
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     record = keys.RECORD_HEADER.pack(1, entries.DOCUMENT) + body("A", name=value)
     engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 5): record}})
     engine.write(batch)
@@ -198,8 +200,10 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     assert run([*restore_arguments(repository), *printed_options(error)]) == 0
     assert "index `people/it's $A/name` (--without-index)" in capsys.readouterr().out
     replica = Replica(people.directory.parent / "new" / "node-1")
-    assert (replica.bodies(6), replica.index("A.k")) == (people.bodies(6), people.index("A.k"))
-    assert [index.id for index in replica.ok(alter(new_index("A", "z", kind="NOTUNIQUE")))[0].database.indexes] == [
+    assert (replica.read_bodies(6), replica.read_index("A.k")) == (people.read_bodies(6), people.read_index("A.k"))
+    assert [
+        index.id for index in replica.apply_ok(alter(new_index("A", "z", kind="NOTUNIQUE")))[0].database.indexes
+    ] == [
         1,
         3,
     ]
@@ -208,12 +212,12 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
 def test_a_dictionary_is_left_out_with_its_owners(people: Replica, repository: Repository, tmp_path: Path) -> None:
     take_over_dictionary_keys(people)
     back_up(people, repository, "s1")
-    replica = restored_replica(tmp_path / "new", repository, "s1", RestoreExclusions(indexes=["people/A.k"]))
-    assert entries.content(replica.state.store)[INDEXES] == []
+    replica = restore_replica(tmp_path / "new", repository, "s1", RestoreExclusions(indexes=["people/A.k"]))
+    assert entries.dump_store(replica.state.store)[INDEXES] == []
 
 
 def three_databases(replica: Replica, repository: Repository) -> Manifest:
-    replica.ok(new_database("shop$1"), new_database("zoo"))
+    replica.apply_ok(new_database("shop$1"), new_database("zoo"))
     for name in ("people", "shop$1", "zoo"):
         replica.write(create("V", name=name), database=name)
     return back_up(replica, repository, "s1")
@@ -225,7 +229,7 @@ def test_a_damaged_database_is_named_with_its_option(
 ) -> None:
     table = repository.read_table(three_databases(people, repository))
     # All databases share this pack.
-    [pack] = [Path(repository.location, storage.pack(pack.hex())) for pack in table.packs]
+    [pack] = [Path(repository.location, storage.format_pack_name(pack.hex())) for pack in table.packs]
     row = next(row for row in table.rows if (row.database, row.cluster) == (1, cluster))
     data = bytearray(pack.read_bytes())
     data[row.offset + row.stored_length - 2] ^= 1
@@ -238,7 +242,7 @@ def test_a_damaged_database_is_named_with_its_option(
     assert "database `shop$1` (--without-database)" in capsys.readouterr().out
     replica = Replica(people.directory.parent / "new" / "node-1")
     assert sorted(replica.state.store.state.databases) == ["people", "zoo"]
-    assert replica.bodies(4, "zoo") == people.bodies(4, "zoo")
+    assert replica.read_bodies(4, "zoo") == people.read_bodies(4, "zoo")
 
 
 def test_a_database_that_reads_back_differently_is_named(
@@ -247,7 +251,7 @@ def test_a_database_that_reads_back_differently_is_named(
     # A record beyond the next position, as in an old snapshot with a page of another history.
     engine = people.state.store.engine
     people.write(create("A"))
-    batch = engine.new_batch()
+    batch = engine.create_batch()
     engine.add_changes(batch, {META: {keys.counters_key(1, 6): keys.COUNTERS_VALUE.pack(0, 1)}})
     engine.write(batch)
     three_databases(people, repository)
@@ -266,4 +270,4 @@ def test_an_unknown_exclusion_is_refused(
 ) -> None:
     back_up(people, repository, "s1")
     with pytest.raises(InvalidRequest, match="x` to leave out"):
-        restored_replica(tmp_path / "new", repository, "s1", exclusions)
+        restore_replica(tmp_path / "new", repository, "s1", exclusions)

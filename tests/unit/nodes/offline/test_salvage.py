@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from nodes.data_directory import DataDirectory, Identity, read_identity
-from nodes.offline.salvage import read_survivor, salvage
-from nodes.offline.salvage import salvage as salvage_function
+from nodes.data_directory import DataDirectory, NodeIdentity, read_identity
+from nodes.offline.salvage import read_survivor, salvage_node
+from nodes.offline.salvage import salvage_node as salvage_function
 from nodes.raft.recovery import recover_log
 from nodes.state import ReplicatedState
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed, FileUnusable
-from quiesce.snapshot.history import Lineage
-from quiesce.snapshot.manifest import Ancestor
 from quiesce.v1 import peer_pb2, record_pb2
-from tests.unit.nodes.offline.directories import MEMBERS, lost_node, tree
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import Ancestor
+from tests.unit.nodes.offline.directories import MEMBERS, make_survivor_node, read_tree
 from tests.unit.nodes.state.entries import (
     Entry,
     alter,
@@ -24,9 +24,9 @@ from tests.unit.nodes.state.entries import (
     create,
     drain,
     entry,
+    extract_field,
     new_class,
     new_database,
-    texts,
     write,
 )
 
@@ -34,104 +34,110 @@ ADDRESS = "127.0.0.1:9"
 SETUP = [[new_database()], [alter(new_class("Person"))]]
 
 
-def named(*names: str) -> peer_pb2.Command:
+def create_people(*names: str) -> peer_pb2.Command:
     return write(*(create("Person", name=name) for name in names))
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
     """Six entries: four applied, five known to be committed, the sixth with two commands that no other node has."""
-    entries = [*SETUP, [named("a")], [drain(2, time_ms=7)], [named("b")], [named("c"), named("d")]]
-    return lost_node(tmp_path / "old", *entries, committed=5, applied=4)
+    entries = [
+        *SETUP,
+        [create_people("a")],
+        [drain(2, time_ms=7)],
+        [create_people("b")],
+        [create_people("c"), create_people("d")],
+    ]
+    return make_survivor_node(tmp_path / "old", *entries, committed=5, applied=4)
 
 
-def made(old: Path, new: Path) -> ReplicatedState:
-    salvage(read_survivor(old), new, cluster_name="new", node_id=7, address=ADDRESS)
+def salvage_and_open(old: Path, new: Path) -> ReplicatedState:
+    salvage_node(read_survivor(old), new, cluster_name="new", node_id=7, address=ADDRESS)
     return ReplicatedState(new, 7)
 
 
-def names_in(state: ReplicatedState) -> list[str]:
-    with state.store.view() as view:
-        (cluster,) = view.class_clusters("people", "Person")
+def list_names(state: ReplicatedState) -> list[str]:
+    with state.store.open_view() as view:
+        (cluster,) = view.list_class_clusters("people", "Person")
         bodies = [record.body for batch in view.scan_cluster("people", cluster) for record in batch]
-    return texts(bodies, "name")
+    return extract_field(bodies, "name")
 
 
-def test_a_survivor_says_how_far_it_goes(old: Path) -> None:
-    before = tree(old)
+def test_survivor_reports_its_log_positions(old: Path) -> None:
+    before = read_tree(old)
     found = read_survivor(old)
     assert (found.last.term, found.last.index) == (3, 11)
     assert (found.committed, found.applied, found.uncertain_commands) == (10, 9, 2)
-    assert dict(found.others) == {2: "127.0.0.1:2", 3: "127.0.0.1:3"}
-    assert tree(old) == before
+    assert dict(found.peer_addresses) == {2: "127.0.0.1:2", 3: "127.0.0.1:3"}
+    assert read_tree(old) == before
 
 
 def test_all_of_the_log_is_kept_and_counters_are_past_the_old_ones(old: Path, tmp_path: Path) -> None:
-    before = tree(old)
-    state = made(old, tmp_path / "new")
-    assert names_in(state) == ["a", "b", "c", "d"]
+    before = read_tree(old)
+    state = salvage_and_open(old, tmp_path / "new")
+    assert list_names(state) == ["a", "b", "c", "d"]
     assert state.applied == (1_000_000_011, 4)
     assert state.membership == peer_pb2.Membership(nodes=[peer_pb2.Membership.Node(node_id=7, address=ADDRESS)])
     state.close()
     log = recover_log(tmp_path / "new" / "raft")
-    assert (log.last.index, log.last.term) == (1_000_000_011, 4)
+    assert (log.last_position.index, log.last_position.term) == (1_000_000_011, 4)
     assert (log.log.state.voters, log.log.state.learners) == ((7,), ())
     identity = read_identity(tmp_path / "new")
     lineage = Lineage(identity.cluster_id, "new", (Ancestor("old", read_survivor(tmp_path / "old").last.index),))
-    assert identity == Identity.of(7, lineage, {7: ADDRESS})
+    assert identity == NodeIdentity.from_lineage(7, lineage, {7: ADDRESS})
     assert identity.cluster_id not in ("old", "new")
-    assert tree(old) == before
+    assert read_tree(old) == before
 
 
-def test_nobody_is_out_of_rotation_in_the_new_cluster(old: Path, tmp_path: Path) -> None:
+def test_no_node_is_drained_in_new_cluster(old: Path, tmp_path: Path) -> None:
     state = ReplicatedState(old, 1)
     assert state.store.state.lease is not None
     state.close()
-    assert made(old, tmp_path / "new").store.state.lease is None
+    assert salvage_and_open(old, tmp_path / "new").store.state.lease is None
 
 
 def test_a_write_that_is_sent_again_is_applied_once(tmp_path: Path) -> None:
     opened = command(open_session=record_pb2.OpenSessionRequest(client="c"))
     in_session = write(create("Person", name="once"), session_id=8 << 16, sequence=1)
-    old = lost_node(tmp_path / "old", *SETUP, [opened], [in_session], committed=2, applied=2)
-    state = made(old, tmp_path / "new")
-    again = state.apply([entry_behind(state, in_session)])
-    assert names_in(state) == ["once"]
+    old = make_survivor_node(tmp_path / "old", *SETUP, [opened], [in_session], committed=2, applied=2)
+    state = salvage_and_open(old, tmp_path / "new")
+    again = state.apply([make_next_entry(state, in_session)])
+    assert list_names(state) == ["once"]
     assert again[0][1].write.written
 
 
-def entry_behind(state: ReplicatedState, *commands: peer_pb2.Command) -> Entry:
+def make_next_entry(state: ReplicatedState, *commands: peer_pb2.Command) -> Entry:
     return entry(state.applied[0] + 1, *commands, term=4)
 
 
-def test_a_change_of_members_that_was_under_way_changes_nothing_in_the_new_cluster(tmp_path: Path) -> None:
+def test_pending_membership_change_does_not_affect_new_cluster(tmp_path: Path) -> None:
     initial_members = peer_pb2.Membership(
         nodes=[peer_pb2.Membership.Node(node_id=n, address=a) for n, a in MEMBERS.items()]
     )
     adopt = command(adopt_membership=initial_members)
-    entries = [*SETUP, [adopt], [command(change_membership=peer_pb2.MembershipChange(remove=1))], [named("a")]]
-    old = lost_node(tmp_path / "old", *entries, committed=3, applied=3)
-    state = made(old, tmp_path / "new")
-    assert names_in(state) == ["a"]
+    entries = [*SETUP, [adopt], [command(change_membership=peer_pb2.MembershipChange(remove=1))], [create_people("a")]]
+    old = make_survivor_node(tmp_path / "old", *entries, committed=3, applied=3)
+    state = salvage_and_open(old, tmp_path / "new")
+    assert list_names(state) == ["a"]
     assert state.membership == peer_pb2.Membership(nodes=[peer_pb2.Membership.Node(node_id=7, address=ADDRESS)])
 
 
 def test_a_survivor_that_never_applied_anything(tmp_path: Path) -> None:
-    old = lost_node(tmp_path / "old", *SETUP, [named("a")])
+    old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("a")])
     assert read_survivor(old).committed == 5
-    assert names_in(made(old, tmp_path / "new")) == ["a"]
+    assert list_names(salvage_and_open(old, tmp_path / "new")) == ["a"]
 
 
-def test_a_store_that_is_ahead_of_its_log_is_what_counts(tmp_path: Path) -> None:
+def test_store_ahead_of_its_log_takes_precedence(tmp_path: Path) -> None:
     """A checkpoint was installed, and the node died before its log began anew behind it."""
-    old = lost_node(tmp_path / "old", *SETUP, [named("a")], committed=3, applied=3)
-    other = lost_node(tmp_path / "log", term=2)
+    old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("a")], committed=3, applied=3)
+    other = make_survivor_node(tmp_path / "log", term=2)
     for segment in (old / "raft").iterdir():
         segment.unlink()
     segment = next((other / "raft").iterdir())
     segment.rename(old / "raft" / segment.name)
     assert read_survivor(old).last.index == 8
-    assert names_in(made(old, tmp_path / "new")) == ["a"]
+    assert list_names(salvage_and_open(old, tmp_path / "new")) == ["a"]
 
 
 class PowerLoss(BaseException):
@@ -140,7 +146,7 @@ class PowerLoss(BaseException):
 
 @pytest.mark.parametrize("step", ["take_over", "_bring_forward", "_read_back", "initialise_log", "write_identity"])
 @pytest.mark.parametrize("after", [False, True])
-def test_a_crash_leaves_no_node_and_the_next_run_begins_anew(
+def test_crash_leaves_no_node_and_salvage_can_be_repeated(
     old: Path, tmp_path: Path, step: str, after: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = sys.modules["nodes.offline.salvage"]
@@ -151,20 +157,20 @@ def test_a_crash_leaves_no_node_and_the_next_run_begins_anew(
             real(*arguments, **named)
         raise PowerLoss
 
-    before = tree(old)
+    before = read_tree(old)
     with monkeypatch.context() as patched:
         patched.setattr(module, step, dies)
         # A killed process cannot do this either.
-        patched.setattr(DataDirectory, "finished", lambda _: None)
-        begun = DataDirectory.begin
-        patched.setattr(DataDirectory, "begin", _first_only(begun))
+        patched.setattr(DataDirectory, "finish_initialization", lambda _: None)
+        begun = DataDirectory.begin_initialization
+        patched.setattr(DataDirectory, "begin_initialization", _first_only(begun))
         with pytest.raises(PowerLoss):
             salvage_function(read_survivor(old), tmp_path / "new", cluster_name="x", node_id=1, address=ADDRESS)
     if not (step == "write_identity" and after):
         assert read_identity(tmp_path / "new") is None
-    assert tree(old) == before
-    state = made(old, tmp_path / "new")
-    assert names_in(state) == ["a", "b", "c", "d"]
+    assert read_tree(old) == before
+    state = salvage_and_open(old, tmp_path / "new")
+    assert list_names(state) == ["a", "b", "c", "d"]
     assert read_identity(tmp_path / "new").cluster_name == "new"
 
 
@@ -185,7 +191,7 @@ def test_a_failure_leaves_an_empty_directory(old: Path, tmp_path: Path, monkeypa
 
     monkeypatch.setattr("nodes.offline.salvage.shutil.copyfile", full)
     with pytest.raises(DiskFailed, match="No space left"):
-        made(old, tmp_path / "new")
+        salvage_and_open(old, tmp_path / "new")
     assert list((tmp_path / "new").iterdir()) == []
 
 
@@ -200,35 +206,35 @@ def test_tables_are_copied_where_they_cannot_be_linked(
         raise OSError(18, "Invalid cross-device link")
 
     monkeypatch.setattr("nodes.offline.salvage.os.link", refuses)
-    assert names_in(made(old, tmp_path / "new")) == ["a", "b", "c", "d"]
+    assert list_names(salvage_and_open(old, tmp_path / "new")) == ["a", "b", "c", "d"]
 
 
-def test_a_directory_that_holds_something_is_left_alone(old: Path, tmp_path: Path) -> None:
+def test_non_empty_directory_is_refused(old: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "thesis.odt").touch()
     with pytest.raises(DirectoryNotEmpty):
-        made(old, tmp_path / "new")
+        salvage_and_open(old, tmp_path / "new")
     with pytest.raises(DirectoryNotEmpty):
-        made(old, old)
+        salvage_and_open(old, old)
     assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["thesis.odt"]
 
 
-def test_what_is_no_node_cannot_be_salvaged(tmp_path: Path) -> None:
+def test_directory_without_node_cannot_be_salvaged(tmp_path: Path) -> None:
     with pytest.raises(FileUnusable, match="not the data directory of a node"):
         read_survivor(tmp_path)
 
 
-def test_a_torn_tail_is_read_over_and_left_where_it_is(old: Path) -> None:
+def test_torn_tail_is_ignored_and_left_unchanged(old: Path) -> None:
     log = next((old / "raft").glob("*.log"))
     with log.open("ab") as file:
         file.write(b"\xf5rec")
     (old / "raft" / "00000000000000000002.new").touch()
-    before = tree(old)
+    before = read_tree(old)
     assert read_survivor(old).last.index == 11
-    assert tree(old) == before
+    assert read_tree(old) == before
 
 
-def test_a_damaged_log_is_said_to_be_so(old: Path) -> None:
+def test_damaged_log_is_reported(old: Path) -> None:
     log = next((old / "raft").glob("*.log"))
     content = bytearray(log.read_bytes())
     content[60] ^= 1
@@ -239,7 +245,7 @@ def test_a_damaged_log_is_said_to_be_so(old: Path) -> None:
 
 
 def test_a_damaged_table_is_found_before_there_is_a_new_cluster(tmp_path: Path) -> None:
-    old = lost_node(tmp_path / "old", *SETUP, [named("x" * 5_000)] * 20, committed=3, applied=3)
+    old = make_survivor_node(tmp_path / "old", *SETUP, [create_people("x" * 5_000)] * 20, committed=3, applied=3)
     state = ReplicatedState(old, 1)
     state.store.engine.flush()
     state.close()
@@ -248,5 +254,5 @@ def test_a_damaged_table_is_found_before_there_is_a_new_cluster(tmp_path: Path) 
     content[100] ^= 1
     table.write_bytes(content)
     with pytest.raises(DamagedStore):
-        made(old, tmp_path / "new")
+        salvage_and_open(old, tmp_path / "new")
     assert list((tmp_path / "new").iterdir()) == []

@@ -10,10 +10,10 @@ import threading
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 
-from nodes.raft import CheckpointMade, CommittedEntry, Consensus, ConsensusOptions, initialise_log
-from nodes.raft.transport import PeerServer, calling
-from nodes.state.membership import adopted, changed, readdressed
-from quiesce.addresses import internal_address
+from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
+from nodes.raft.transport import PeerServer, open_peer_call
+from nodes.state.membership import adopt_initial_members, apply_change, change_addresses
+from quiesce.addresses import to_internal_address
 from quiesce.errors import MembershipChanging, NoLeader, NotLeader, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, MembershipChange, Outcome, PeerHello, RaftBatch
@@ -21,7 +21,7 @@ from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, Membersh
 CLUSTER_ID = "c1"
 
 
-class Dictionary:
+class DictStateMachine:
     """A state machine that writes all of itself to one file whenever it is asked to be durable."""
 
     def __init__(self, directory: Path) -> None:
@@ -55,13 +55,13 @@ class Dictionary:
         try:
             match command.WhichOneof("command"):
                 case "change_membership":
-                    self.membership = changed(self.membership, command.change_membership)
+                    self.membership = apply_change(self.membership, command.change_membership)
                     return Outcome(membership=self.membership)
                 case "adopt_membership":
-                    self.membership = adopted(self.membership, command.adopt_membership)
+                    self.membership = adopt_initial_members(self.membership, command.adopt_membership)
                     return Outcome(membership=self.membership)
                 case "change_addresses":
-                    self.membership = readdressed(self.membership, command.change_addresses)
+                    self.membership = change_addresses(self.membership, command.change_addresses)
                     return Outcome(membership=self.membership)
         except QuiesceError as error:
             return Outcome(failure=Failure(reason=error.reason(), fields=error.fields))
@@ -71,21 +71,21 @@ class Dictionary:
         outcome.log_position.index = index
         return outcome
 
-    def checkpoint(self, directory: Path) -> CheckpointMade:
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
         directory.mkdir(parents=True)
         (directory / "deep").mkdir()
         (directory / "deep" / "empty").touch()
         with self._lock:
             self._dump(directory / "state.json")
-            return CheckpointMade(*self.position, self.membership)
+            return CheckpointMetadata(*self.position, self.membership)
 
-    def install(self, directory: Path) -> None:
+    def install_checkpoint(self, directory: Path) -> None:
         assert (directory / "deep" / "empty").exists()
         with self._lock:
             self._load(directory / "state.json")
             self._dump(self.directory / "state.json")
 
-    def durable_index(self) -> int:
+    def sync_applied_entries(self) -> int:
         with self._lock:
             self._dump(self.directory / "state.json")
             return self.position[0]
@@ -123,14 +123,14 @@ def free_address(node_id: int) -> str:
         return f"127.0.0.1:{node_id}@{probe.getsockname()[1]}"
 
 
-class Node:
+class InProcessNode:
     def __init__(
         self,
         node_id: int,
         members: dict[int, str],
         root: Path,
         options: ConsensusOptions,
-        state: Callable[[Path], Dictionary] = Dictionary,
+        state: Callable[[Path], DictStateMachine] = DictStateMachine,
     ) -> None:
         self.id = node_id
         self.directory = root / str(node_id)
@@ -145,26 +145,26 @@ class Node:
             on_removed=self.gone.set,
             options=options,
         )
-        self.server = PeerServer(internal_address(members[node_id]))
+        self.server = PeerServer(to_internal_address(members[node_id]))
 
     async def start(self) -> None:
         await self.consensus.start()
         await self.server.start()
-        self.server.serve(self.consensus.peer_handlers)
+        self.server.set_handlers(self.consensus.peer_handlers)
 
     async def stop(self) -> None:
         await self.server.stop()
         await self.consensus.stop()
 
 
-async def send(node: Node, sender: int, *messages: bytes, cluster_id: str = CLUSTER_ID) -> None:
+async def send(node: InProcessNode, sender: int, *messages: bytes, cluster_id: str = CLUSTER_ID) -> None:
     """Send messages as a peer does, and raise the refusal, if any."""
     caller = PeerHello(cluster_id=cluster_id, from_node_id=sender)
-    async with calling(node.server.address, PeerHello.METHOD_SEND_MESSAGES, caller) as call:
+    async with open_peer_call(node.server.address, PeerHello.METHOD_SEND_MESSAGES, caller) as call:
         await call.send(RaftBatch(messages=messages), timeout_s=10)
         await asyncio.wait([call.ended], timeout=0.1)
         if call.ended.done():
-            await call.answer(RaftBatch, timeout_s=10)
+            await call.receive_response(RaftBatch, timeout_s=10)
 
 
 class InProcessCluster:
@@ -172,7 +172,7 @@ class InProcessCluster:
         self,
         root: Path,
         size: int = 3,
-        state: Callable[[Path], Dictionary] = Dictionary,
+        state: Callable[[Path], DictStateMachine] = DictStateMachine,
         late: Collection[int] = (),
         **options: object,
     ) -> None:
@@ -184,7 +184,7 @@ class InProcessCluster:
         quick = {"tick_ms": 10, "election_ticks": 20, "on_fatal": self.failures.append}
         self.options = ConsensusOptions(**{**quick, **options})
         self.members = {node: free_address(node) for node in range(1, size + 1)}
-        self.nodes: dict[int, Node] = {}
+        self.nodes: dict[int, InProcessNode] = {}
 
     async def __aenter__(self) -> InProcessCluster:
         for node in self.members:
@@ -200,13 +200,13 @@ class InProcessCluster:
         initial_members = [Membership.Node(node_id=node, address=address) for node, address in self.members.items()]
         await self.propose(Command(time_ms=1, adopt_membership=Membership(nodes=initial_members)))
 
-    async def join(self, node_id: int) -> Node:
+    async def join(self, node_id: int) -> InProcessNode:
         """Start a node that knows nothing."""
         self.members[node_id] = free_address(node_id)
         initialise_log(self.root / str(node_id) / "raft", index=0, term=0, voters=[])
         return await self.start(node_id, {node_id: self.members[node_id]})
 
-    async def add(self, node_id: int) -> Node:
+    async def add(self, node_id: int) -> InProcessNode:
         """Start a node, and have it added."""
         node = await self.join(node_id)
         await self.change(add=Membership.Node(node_id=node_id, address=self.members[node_id]))
@@ -222,8 +222,8 @@ class InProcessCluster:
             await self.stop(node)
         assert self.failures == []
 
-    async def start(self, node_id: int, members: dict[int, str] | None = None) -> Node:
-        node = Node(node_id, members or self.members, self.root, self.options, self.state)
+    async def start(self, node_id: int, members: dict[int, str] | None = None) -> InProcessNode:
+        node = InProcessNode(node_id, members or self.members, self.root, self.options, self.state)
         await node.start()
         self.nodes[node_id] = node
         return node
@@ -231,10 +231,10 @@ class InProcessCluster:
     async def stop(self, node_id: int) -> None:
         await self.nodes.pop(node_id).stop()
 
-    async def leader(self) -> Node:
+    async def leader(self) -> InProcessNode:
         """Return the leader once all running nodes that it knows follow it."""
         while True:
-            statuses = {node.id: node.consensus.status() for node in self.nodes.values()}
+            statuses = {node.id: node.consensus.get_status() for node in self.nodes.values()}
             leaders = [node for node, status in statuses.items() if status.role == NODE_ROLE_LEADER]
             if len(leaders) == 1:
                 known = {*statuses[leaders[0]].voters, *statuses[leaders[0]].learners} & statuses.keys()
@@ -246,8 +246,8 @@ class InProcessCluster:
         """Propose until a leader takes it; only errors that say that nothing has happened are retried."""
         return await self.propose(command(key, padding))
 
-    async def propose(self, made: Command) -> Outcome:
-        return await self._retry(lambda leader: leader.propose(made, timeout_s=10))
+    async def propose(self, proposed_command: Command) -> Outcome:
+        return await self._retry(lambda leader: leader.propose(proposed_command, timeout_s=10))
 
     async def _retry(self, ask: Callable[[Consensus], Awaitable[Outcome]]) -> Outcome:
         while True:
@@ -256,11 +256,11 @@ class InProcessCluster:
             except (NotLeader, NoLeader, MembershipChanging):
                 await asyncio.sleep(0.01)
 
-    async def settled(self) -> None:
+    async def wait_until_settled(self) -> None:
         """Wait until all running nodes have applied the same."""
         while True:
             reached = {node.state.applied for node in self.nodes.values()}
-            commits = {node.consensus.status().commit_index for node in self.nodes.values()}
+            commits = {node.consensus.get_status().commit_index for node in self.nodes.values()}
             if len(reached) == 1 and commits == {next(iter(reached))[0]}:
                 return
             await asyncio.sleep(0.01)

@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.raft.applier import CommittedEntry
-from nodes.raft.consensus import successor
+from nodes.raft.consensus import choose_next_leader
 from nodes.raft.disk import Disk
-from nodes.raft.node import AppendedProposals, PeerProgress, Proposal, pack
-from quiesce.addresses import client_address
+from nodes.raft.node import AppendedProposals, PeerProgress, Proposal, pack_proposals
+from quiesce.addresses import to_client_address
 from quiesce.errors import (
     BatchTooLarge,
     ClusterDegraded,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.timeout(60)
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
 
-async def test_what_is_proposed_is_applied_on_every_node_and_seen_by_every_reader(tmp_path):
+async def test_proposal_is_applied_and_readable_on_every_node(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         leader = await cluster.leader()
         outcomes = await asyncio.gather(
@@ -40,17 +40,17 @@ async def test_what_is_proposed_is_applied_on_every_node_and_seen_by_every_reade
         newest = max(outcome.log_position.index for outcome in outcomes)
         assert newest < 200  # many shared an entry
         for node in cluster.nodes.values():
-            reads = await asyncio.gather(*(node.consensus.read_barrier(timeout_s=5) for _ in range(50)))
+            reads = await asyncio.gather(*(node.consensus.await_read_barrier(timeout_s=5) for _ in range(50)))
             assert min(reads) >= newest
             assert node.state.values == {f"k{number}": 20 for number in range(10)}
-        await cluster.settled()
-        status = leader.consensus.status()
+        await cluster.wait_until_settled()
+        status = leader.consensus.get_status()
         assert status.role == NODE_ROLE_LEADER
         assert set(status.peers) == {1, 2, 3}
 
 
-async def test_small_proposals_wait_for_each_other_while_there_are_many(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.raft.consensus._CROWD_S", 60.0)
+async def test_small_proposals_are_batched_under_load(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.raft.consensus._BATCHING_PERIOD_S", 60.0)
     async with InProcessCluster(tmp_path, size=1) as cluster:
         consensus = (await cluster.leader()).consensus
         post, posted = consensus._post, []
@@ -82,10 +82,10 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
-        assert follower.consensus.status().role == NODE_ROLE_FOLLOWER
+        assert follower.consensus.get_status().role == NODE_ROLE_FOLLOWER
         with pytest.raises(NotLeader) as caught:
             await follower.consensus.propose(command("a"), timeout_s=1)
-        assert caught.value.fields["leader_address"] == client_address(cluster.members[leader.id])
+        assert caught.value.fields["leader_address"] == to_client_address(cluster.members[leader.id])
         with pytest.raises(UnknownNode):
             await leader.consensus.transfer_leadership(9, timeout_s=1)
 
@@ -99,7 +99,7 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         assert await done == follower.id
         assert await cluster.leader() is follower
         await cluster.write("c")
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert leader.state.values == {"b": 1, "c": 1}
         assert await follower.consensus.transfer_leadership(0, timeout_s=5) != follower.id
 
@@ -110,7 +110,7 @@ async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
 
         async def until_known(nodes):
             while True:
-                if leader.consensus.supported_levels() == dict.fromkeys(nodes, 7):
+                if leader.consensus.get_supported_levels() == dict.fromkeys(nodes, 7):
                     return
                 await asyncio.sleep(0.01)
 
@@ -120,9 +120,9 @@ async def test_a_node_knows_the_levels_of_the_connected_nodes(tmp_path):
         await until_known(cluster.nodes)
 
 
-async def test_a_transfer_that_cannot_be_is_not_waited_for(tmp_path):
+async def test_impossible_leadership_transfer_fails_fast(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
-        await cluster.settled()
+        await cluster.wait_until_settled()
         leader = await cluster.leader()
         dead, other = (node for node in cluster.members if node != leader.id)
         await cluster.stop(dead)
@@ -144,10 +144,10 @@ async def test_writes_survive_the_loss_of_a_leader_and_a_restart_of_all(tmp_path
         await cluster.stop(first.id)
         second = await cluster.leader()
         assert second.id != first.id
-        assert second.consensus.status().term > 1
+        assert second.consensus.get_status().term > 1
         await cluster.write("more")
         back = await cluster.start(first.id)
-        await back.consensus.read_barrier(timeout_s=5)
+        await back.consensus.await_read_barrier(timeout_s=5)
         assert back.state.values["more"] == 1
 
         for node in list(cluster.nodes):
@@ -155,35 +155,35 @@ async def test_writes_survive_the_loss_of_a_leader_and_a_restart_of_all(tmp_path
         for node in cluster.members:
             await cluster.start(node)
         await cluster.write("k0")
-        await cluster.settled()
+        await cluster.wait_until_settled()
         for node in cluster.nodes.values():
             assert node.state.values == {**{f"k{number}": 1 for number in range(1, 10)}, "k0": 2, "more": 1}
 
 
-async def test_a_follower_too_far_behind_gets_a_snapshot(tmp_path):
+async def test_lagging_follower_gets_a_state_transfer(tmp_path):
     async with InProcessCluster(tmp_path, **SMALL) as cluster:
         leader = await cluster.leader()
         behind = next(node for node in cluster.members if node != leader.id)
         await cluster.write("early")
-        await cluster.settled()
-        end = cluster.nodes[behind].consensus.status().last_index
+        await cluster.wait_until_settled()
+        end = cluster.nodes[behind].consensus.get_status().last_index
         await cluster.stop(behind)
         number = 0
-        while (await cluster.leader()).consensus.status().first_index <= end + 1:
+        while (await cluster.leader()).consensus.get_status().first_index <= end + 1:
             await cluster.write(f"k{number % 20}", padding=200)
             number += 1
         node = await cluster.start(behind)
         assert node.state.position[0] <= end
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert node.state.values == cluster.nodes[leader.id].state.values
         # Its log starts after the checkpoint, and continues from there.
-        assert node.consensus.status().first_index > end + 1
+        assert node.consensus.get_status().first_index > end + 1
         await cluster.write("late")
-        await node.consensus.read_barrier(timeout_s=5)
+        await node.consensus.await_read_barrier(timeout_s=5)
         assert node.state.values["late"] == 1
         await cluster.stop(behind)
         again = await cluster.start(behind)
-        await again.consensus.read_barrier(timeout_s=5)
+        await again.consensus.await_read_barrier(timeout_s=5)
         assert again.state.values["late"] == 1
         for one in cluster.members:
             assert not list((tmp_path / str(one) / "raft" / "incoming").glob("*"))
@@ -200,27 +200,27 @@ async def test_the_largest_commands_reach_a_follower_that_has_to_catch_up(tmp_pa
             await cluster.write("bigger", padding=23 << 20)
         await cluster.start(behind)
         await cluster.write("small")
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert len(cluster.nodes[behind].state.values) == 6
 
 
-async def test_a_log_is_compacted_and_restarts_from_there(tmp_path):
+async def test_node_restarts_from_compacted_log(tmp_path):
     async with InProcessCluster(tmp_path, size=1, **SMALL) as cluster:
         node = await cluster.leader()
         number = 0
-        while node.consensus.status().first_index < 40:
+        while node.consensus.get_status().first_index < 40:
             await cluster.write(f"k{number % 7}", padding=300)
             number += 1
         values = dict(node.state.values)
-        assert node.consensus.status().log_bytes < 3 * SMALL["compact_bytes"]
+        assert node.consensus.get_status().log_bytes < 3 * SMALL["compact_bytes"]
         await cluster.stop(1)
         node = await cluster.start(1)
         await cluster.leader()
-        await node.consensus.read_barrier(timeout_s=5)
+        await node.consensus.await_read_barrier(timeout_s=5)
         assert node.state.values == values
 
 
-async def test_without_a_majority_nothing_is_acknowledged_and_readers_are_told(tmp_path):
+async def test_writes_and_reads_fail_without_majority(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         leader = await cluster.leader()
         for node in list(cluster.nodes):
@@ -231,7 +231,7 @@ async def test_without_a_majority_nothing_is_acknowledged_and_readers_are_told(t
         with pytest.raises(NoLeader):
             await leader.consensus.propose(command("b"), timeout_s=1)
         with pytest.raises((NoLeader, DeadlineExceeded)):
-            await leader.consensus.read_barrier(timeout_s=0.1)
+            await leader.consensus.await_read_barrier(timeout_s=0.1)
         assert leader.state.values == {}
         for node in cluster.members:
             if node != leader.id:
@@ -243,12 +243,12 @@ async def test_without_a_majority_nothing_is_acknowledged_and_readers_are_told(t
 async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
     async with InProcessCluster(tmp_path, size=1) as cluster:
         node = await cluster.leader()
-        await asyncio.wait_for(node.consensus.progress(), 10)
+        await asyncio.wait_for(node.consensus.await_progress(), 10)
         entered, released = threading.Event(), threading.Event()
         node.state.gate = lambda: (entered.set(), released.wait())
         write = asyncio.create_task(node.consensus.propose(command("a"), timeout_s=20))
         assert await asyncio.to_thread(entered.wait, 10)
-        progress = asyncio.create_task(node.consensus.progress())
+        progress = asyncio.create_task(node.consensus.await_progress())
         await asyncio.wait((progress,), timeout=0.3)
         assert not progress.done()
         released.set()
@@ -256,25 +256,25 @@ async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
         await write
 
 
-async def test_more_proposals_than_the_bound_are_refused(tmp_path):
+async def test_proposals_over_the_limit_are_refused(tmp_path):
     async with InProcessCluster(tmp_path, size=1, waiting_proposals=3) as cluster:
         node = await cluster.leader()
         answers = await asyncio.gather(
             *(node.consensus.propose(command("a"), timeout_s=5) for _ in range(5)), return_exceptions=True
         )
         assert [type(answer) for answer in answers[3:]] == [Overloaded, Overloaded]
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert node.state.values == {"a": 3}
 
 
-async def test_a_stranger_is_refused(tmp_path):
+async def test_node_of_another_cluster_is_refused(tmp_path):
     async with InProcessCluster(tmp_path, size=1) as cluster:
         with pytest.raises(WrongCluster) as caught:
             await send(cluster.nodes[1], 2, cluster_id="another")
         assert caught.value.fields["actual"] == CLUSTER_ID
 
 
-class DyingDisk(Disk):
+class FailingSyncDisk(Disk):
     dead = False
 
     def sync(self, descriptor: int, path: Path) -> None:
@@ -284,7 +284,7 @@ class DyingDisk(Disk):
 
 
 async def test_a_failed_fsync_is_fatal_and_acknowledges_nothing(tmp_path):
-    disk = DyingDisk()
+    disk = FailingSyncDisk()
     async with InProcessCluster(tmp_path, size=1, disk=disk) as cluster:
         node = await cluster.leader()
         disk.dead = True
@@ -297,12 +297,12 @@ async def test_a_failed_fsync_is_fatal_and_acknowledges_nothing(tmp_path):
 
 async def test_a_node_of_low_priority_does_not_lead_while_another_can(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
-        await cluster.settled()
+        await cluster.wait_until_settled()
         low = (await cluster.leader()).id
         cluster.nodes[low].consensus.set_priority(-1)
         await cluster.nodes[low].consensus.transfer_leadership(0, timeout_s=5)
         leader = await cluster.leader()
-        await cluster.settled()
+        await cluster.wait_until_settled()
         await cluster.stop(leader.id)
         assert (await cluster.leader()).id not in (low, leader.id)
 
@@ -317,7 +317,7 @@ class HangingDisk(Disk):
         super().sync(descriptor, path)
 
 
-async def test_proposals_that_nobody_waits_for_any_more_are_counted(tmp_path: Path) -> None:
+async def test_abandoned_proposals_count_against_the_limit(tmp_path: Path) -> None:
     disk = HangingDisk()
     async with InProcessCluster(tmp_path, size=1, waiting_proposals=50, disk=disk) as cluster:
         node = await cluster.leader()
@@ -339,7 +339,7 @@ async def test_proposals_that_nobody_waits_for_any_more_are_counted(tmp_path: Pa
         assert node.state.values["b"] == 200 - refused
 
 
-def committed(*places: tuple[int, int]) -> list[CommittedEntry]:
+def build_committed_entries(*places: tuple[int, int]) -> list[CommittedEntry]:
     return [CommittedEntry(index, term, b"") for index, term in places]
 
 
@@ -349,7 +349,7 @@ def test_packed_entries_are_log_entries_with_all_commands_in_order(sizes, comman
     for change, length in zip(made, sizes, strict=True):
         change.drop_database.name = "x" * length
     proposals = [Proposal(change.proposal_id, LogEntry(commands=[change]).SerializeToString()) for change in made]
-    packed = pack(proposals, commands=commands, size=size)
+    packed = pack_proposals(proposals, max_commands=commands, max_bytes=size)
     read = [LogEntry.FromString(entry.data) for entry in packed]
     assert [change for entry in read for change in entry.commands] == made
     for entry, one in zip(packed, read, strict=True):
@@ -358,46 +358,46 @@ def test_packed_entries_are_log_entries_with_all_commands_in_order(sizes, comman
         assert len(one.commands) == 1 or sum(change.ByteSize() for change in one.commands) <= size
 
 
-def test_proposals_are_lost_where_another_entry_is_committed_in_their_place():
+def test_proposal_is_lost_if_another_entry_commits_at_its_index():
     appended = AppendedProposals()
     appended.add(6, 1, [60])
     appended.add(7, 1, [70, 71])
     appended.add(8, 1, [80])
-    assert appended.committed(committed((6, 1))) == []
-    assert appended.committed(committed((7, 2))) == [70, 71]
+    assert appended.pop_lost_proposals(build_committed_entries((6, 1))) == []
+    assert appended.pop_lost_proposals(build_committed_entries((7, 2))) == [70, 71]
     assert appended
-    assert appended.committed(committed((8, 1), (9, 1))) == []
+    assert appended.pop_lost_proposals(build_committed_entries((8, 1), (9, 1))) == []
     assert not appended
 
 
-def test_an_entry_overwritten_here_may_still_be_the_one_that_is_committed():
+def test_locally_overwritten_entry_may_still_commit():
     appended = AppendedProposals()
     appended.add(6, 1, [60])
     appended.add(7, 1, [70])
     # The same node leads again, its old entries gone from its own log.
     appended.add(6, 3, [61])
-    assert appended.committed(committed((6, 1), (7, 1))) == [61]
+    assert appended.pop_lost_proposals(build_committed_entries((6, 1), (7, 1))) == [61]
     assert not appended
 
 
-def test_a_snapshot_hides_what_became_of_proposals():
+def test_state_transfer_makes_outcomes_unknown():
     appended = AppendedProposals()
     appended.add(6, 1, [60])
     appended.add(9, 1, [90])
-    assert appended.skipped(8) == [60]
+    assert appended.pop_proposals_through(8) == [60]
     assert appended.clear() == [90]
     assert not appended
 
 
-def test_the_next_leader_answers_and_has_the_longest_log():
+def test_next_leader_is_active_and_has_the_longest_log():
     peers = {1: PeerProgress(100, True), 2: PeerProgress(99, True), 3: PeerProgress(98, True)}
-    assert successor(peers, leader=1) == 2
-    assert successor(peers, leader=2) == 1
-    assert successor({**peers, 2: PeerProgress(100, False)}, leader=1) == 3
-    assert successor({**peers, 2: PeerProgress(100, True, learner=True)}, leader=1) == 3
-    assert successor({node: PeerProgress(5, True) for node in (1, 2, 3)}, leader=3) == 1
-    assert successor(peers, leader=1, avoid=(2,)) == 3
-    assert successor(peers, leader=1, avoid=(2, 3)) == 2
-    assert successor(peers, leader=1, without=(2, None)) == 3
+    assert choose_next_leader(peers, leader=1) == 2
+    assert choose_next_leader(peers, leader=2) == 1
+    assert choose_next_leader({**peers, 2: PeerProgress(100, False)}, leader=1) == 3
+    assert choose_next_leader({**peers, 2: PeerProgress(100, True, learner=True)}, leader=1) == 3
+    assert choose_next_leader({node: PeerProgress(5, True) for node in (1, 2, 3)}, leader=3) == 1
+    assert choose_next_leader(peers, leader=1, avoid=(2,)) == 3
+    assert choose_next_leader(peers, leader=1, avoid=(2, 3)) == 2
+    assert choose_next_leader(peers, leader=1, without=(2, None)) == 3
     with pytest.raises(ClusterDegraded):
-        successor(peers, leader=1, without=(2, 3))
+        choose_next_leader(peers, leader=1, without=(2, 3))

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from quiesce._native import RaftCore, describe_snapshot, snapshot_members
+from quiesce_core._native import RaftCore, describe_snapshot, snapshot_members
 
 FOLLOWER, LEADER = 1, 3
 
@@ -50,7 +50,7 @@ def exchange(
                     snapshots += [*ready.snapshots, *light.snapshots]
 
 
-def elected() -> dict[int, RaftCore]:
+def create_elected_cluster() -> dict[int, RaftCore]:
     cores = {node: core(node) for node in (1, 2, 3)}
     cores[1].campaign()
     exchange(cores)
@@ -59,7 +59,7 @@ def elected() -> dict[int, RaftCore]:
 
 
 def test_entries_proposed_together_are_committed_everywhere_in_order():
-    cores = elected()
+    cores = create_elected_cluster()
     assert cores[1].propose([b"a", b"b", b"c"]) == (7, cores[1].status().term)
     exchange(cores)
     cores[1].tick()
@@ -71,8 +71,8 @@ def test_entries_proposed_together_are_committed_everywhere_in_order():
     assert [node for node, *_ in cores[1].status().progress] == [1, 2, 3]
 
 
-def test_a_follower_does_not_answer_the_news_of_a_commit():
-    cores = elected()
+def test_follower_does_not_acknowledge_commit_notification():
+    cores = create_elected_cluster()
     settle(cores)
     cores[1].propose([b"a"])
     [to_follower] = [message for to, message in step_ready(cores[1]) if to == 2]
@@ -85,8 +85,8 @@ def test_a_follower_does_not_answer_the_news_of_a_commit():
     assert cores[2].status().commit == cores[1].status().commit == 7
 
 
-def test_a_leader_learns_at_the_next_heartbeat_what_a_lost_answer_said():
-    cores = elected()
+def test_heartbeat_recovers_lost_append_response():
+    cores = create_elected_cluster()
     settle(cores)
     cores[1].propose([b"a"])
     exchange(cores, lose=(3, 1))
@@ -96,8 +96,8 @@ def test_a_leader_learns_at_the_next_heartbeat_what_a_lost_answer_said():
     assert matches(cores[1]) == {1: 7, 2: 7, 3: 7}
 
 
-def test_only_a_leader_takes_proposals():
-    cores = elected()
+def test_only_leader_accepts_proposals():
+    cores = create_elected_cluster()
     assert cores[2].status().role == FOLLOWER
     assert cores[2].propose([b"a"]) is None
 
@@ -113,8 +113,8 @@ def test_a_ready_must_be_advanced_before_the_next():
         one.advance()
 
 
-def test_only_committed_entries_are_given_out_and_at_least_one():
-    cores = elected()
+def test_entries_returns_only_committed_and_at_least_one():
+    cores = create_elected_cluster()
     cores[1].propose([b"x" * 1000, b"y" * 1000])
     with pytest.raises(ValueError, match="committed log"):
         cores[1].entries(6, 9, 1)
@@ -123,8 +123,8 @@ def test_only_committed_entries_are_given_out_and_at_least_one():
     assert len(cores[1].entries(7, 9, 1 << 20)) == 2
 
 
-def test_a_checkpoint_that_is_installed_counts_although_its_sender_leads_no_more():
-    cores = elected()
+def test_installed_checkpoint_counts_after_sender_loses_leadership():
+    cores = create_elected_cluster()
     cores[1].propose([b"x"] * 20)
     exchange({1: cores[1], 2: cores[2]})
     cores[1].advance_apply_to(26)
@@ -148,8 +148,8 @@ def test_a_checkpoint_that_is_installed_counts_although_its_sender_leads_no_more
     assert (status.first_index, status.commit, status.term, status.role) == (23, 22, 9, FOLLOWER)
 
 
-def test_a_follower_behind_the_compacted_log_asks_for_a_snapshot():
-    cores = elected()
+def test_follower_behind_compacted_log_needs_state_transfer():
+    cores = create_elected_cluster()
     cut = cores.pop(3)
     cores[1].propose([b"a"] * 20)
     exchange(cores)
@@ -205,8 +205,8 @@ def settle(cores: dict[int, RaftCore]) -> None:
             one.advance_apply_to(one.status().commit)
 
 
-def test_a_change_of_the_membership_waits_for_the_one_before():
-    cores = elected()
+def test_membership_change_waits_for_previous_change():
+    cores = create_elected_cluster()
     # Until the leader has committed something of its own term, and applied what came before it.
     cores = {**cores, 1: core(1, voters=[1])}
     cores[1].campaign()
@@ -235,8 +235,8 @@ def test_a_change_of_the_membership_waits_for_the_one_before():
     assert (cores[1].status().voters, cores[1].status().learners) == ([1], [4])
 
 
-def test_a_leader_that_is_removed_steps_down_and_its_disk_may_still_answer():
-    cores = elected()
+def test_removed_leader_steps_down_and_tolerates_late_disk_completion():
+    cores = create_elected_cluster()
     settle(cores)
     assert cores[1].propose_membership("remove", 1, b"")
     exchange(cores)
@@ -251,8 +251,8 @@ def test_a_leader_that_is_removed_steps_down_and_its_disk_may_still_answer():
     assert cores[1].status().role == FOLLOWER
 
 
-def test_a_smaller_majority_commits_what_waited_for_the_larger():
-    cores = elected()
+def test_smaller_quorum_commits_pending_entries():
+    cores = create_elected_cluster()
     settle(cores)
     alone = {1: cores[1]}
     cores[1].propose([b"waits"])
@@ -264,7 +264,7 @@ def test_a_smaller_majority_commits_what_waited_for_the_larger():
 
 
 def test_several_changes_at_once_go_through_both_majorities():
-    cores = elected()
+    cores = create_elected_cluster()
     settle(cores)
     assert cores[1].configure([1, 4, 5], [6])
     status = cores[1].status()
@@ -276,7 +276,7 @@ def test_several_changes_at_once_go_through_both_majorities():
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_the_commitment_of_a_change_is_announced_before_the_messages_that_tell_of_it(size):
+def test_membership_commit_is_persisted_before_messages(size):
     cores = {node: core(node, voters=range(1, size + 1)) for node in range(1, size + 1)}
     cores[1].campaign()
     exchange(cores)
@@ -309,8 +309,8 @@ def test_garbage_is_refused():
         describe_snapshot(b"\x08\x03")
 
 
-def test_a_log_that_was_cut_behind_what_it_acknowledged_is_noticed():
-    cores = elected()
+def test_log_truncated_below_acknowledged_index_is_detected():
+    cores = create_elected_cluster()
     cores[1].propose([b"a"] * 20)
     exchange(cores)
     # As at a start on an old copy of the directory.
@@ -330,7 +330,7 @@ def test_a_log_that_was_cut_behind_what_it_acknowledged_is_noticed():
 
 def test_a_panic_ends_the_process():
     source = """
-from quiesce._native import RaftCore
+from quiesce_core._native import RaftCore
 try:
     RaftCore(node_id=1, applied=5, hard_state=(1, 0, 99), voters=[1], learners=[], base=(5, 1), entries=[],
              election_tick=10, heartbeat_tick=1, max_size_per_msg=1, max_inflight_msgs=1)
@@ -344,7 +344,7 @@ finally:
     assert "out of range" in ended.stderr
 
 
-def asked(cores: dict[int, RaftCore], reader: int, leader: int) -> tuple[list[int], list[int]]:
+def request_read_index(cores: dict[int, RaftCore], reader: int, leader: int) -> tuple[list[int], list[int]]:
     """Let a follower ask its leader for a read. Return who gets messages of the leader, and the answer's indexes."""
     cores[reader].read_index([b"read"])
     ready = cores[reader].ready()
@@ -361,11 +361,11 @@ def asked(cores: dict[int, RaftCore], reader: int, leader: int) -> tuple[list[in
     return [to for to, _ in answers], [] if ready is None else [index for index, _ in ready.read_states]
 
 
-def test_a_leader_answers_a_read_at_once_if_it_and_the_follower_are_a_majority():
-    assert asked(elected(), reader=2, leader=1) == ([2], [6])
+def test_leader_confirms_read_at_once_if_follower_completes_quorum():
+    assert request_read_index(create_elected_cluster(), reader=2, leader=1) == ([2], [6])
 
 
-def test_a_leader_of_the_past_does_not_answer_a_read_of_a_minority():
+def test_stale_leader_does_not_confirm_minority_read():
     cores = {node: core(node, voters=range(1, 6)) for node in range(1, 6)}
     cores[1].campaign()
     exchange(cores)
@@ -379,6 +379,6 @@ def test_a_leader_of_the_past_does_not_answer_a_read_of_a_minority():
     leaders[0].propose([b"acknowledged"])
     exchange(others)
     # Nodes 1 and 2 have not heard of it.
-    asked_others, indexes = asked(cores, reader=2, leader=1)
+    asked_others, indexes = request_read_index(cores, reader=2, leader=1)
     assert sorted(asked_others) == [2, 3, 4, 5]
     assert indexes == []

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.raft.transport import ask
-from quiesce._native import RaftCore
+from nodes.raft.transport import call_peer
 from quiesce.errors import LogRolledBack
 from quiesce.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
+from quiesce_core._native import RaftCore
 from tests.paths import ROOT
-from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, Node, send
+from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, InProcessNode, send
 
 VOTERS, LEARNER, STRANGER = (1, 2, 3), 4, 9
 HEARTBEAT = 8
@@ -157,7 +157,7 @@ def fuzz(seed: int) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_no_random_message_ends_a_core_or_changes_what_is_committed() -> None:
+def test_random_messages_neither_crash_core_nor_change_committed_entries() -> None:
     ended = subprocess.run([sys.executable, "-m", __name__, "1"], capture_output=True, text=True, check=False, cwd=ROOT)
     assert ended.returncode == 0, ended.stderr[-3000:]
 
@@ -166,49 +166,49 @@ def test_no_random_message_ends_a_core_or_changes_what_is_committed() -> None:
 
 
 @pytest.mark.timeout(60)
-async def test_an_impossible_commit_index_ends_no_node(tmp_path: Path) -> None:
+async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> None:
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.write("a")
         leader = (await cluster.leader()).id
         for node in cluster.nodes.values():
-            term = node.consensus.status().term
+            term = node.consensus.get_status().term
             for sender in {leader, 77} - {node.id}:
                 await send(node, sender, message(HEARTBEAT, sender, node.id, term=term, commit=1 << 40))
         await asyncio.sleep(0.3)
         # No leader has confirmed it: `cluster` also checks at its end that no node has ended.
         await cluster.write("b")
-        await cluster.settled()
+        await cluster.wait_until_settled()
 
 
-async def acknowledged(node: Node, *, by: Node) -> GetAcknowledgedResponse:
+async def acknowledged(node: InProcessNode, *, by: InProcessNode) -> GetAcknowledgedResponse:
     caller = PeerHello(cluster_id=CLUSTER_ID, from_node_id=by.id)
     method, request = PeerHello.METHOD_GET_ACKNOWLEDGED, GetAcknowledgedRequest()
-    return await ask(node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
+    return await call_peer(node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
 
 
 @pytest.mark.timeout(60)
-async def test_a_leader_confirms_what_was_acknowledged(tmp_path: Path) -> None:
+async def test_leader_reports_acknowledged_index(tmp_path: Path) -> None:
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.write("a")
-        await cluster.settled()
+        await cluster.wait_until_settled()
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
-        index = leader.consensus.status().commit_index
+        index = leader.consensus.get_status().commit_index
         # The answer may be as old as a tick.
         async with asyncio.timeout(30):
             while (answer := await acknowledged(leader, by=follower)).index < index:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-        assert answer.term == leader.consensus.status().term
+        assert answer.term == leader.consensus.get_status().term
         assert (await acknowledged(follower, by=leader)).term == 0
         replica = follower.consensus._node
-        replica.check_acknowledged(leader.id, answer.term, index)
-        replica.check_acknowledged(leader.id, answer.term - 1, index + 1)
+        replica.check_log_has_acknowledged_entries(leader.id, answer.term, index)
+        replica.check_log_has_acknowledged_entries(leader.id, answer.term - 1, index + 1)
         with pytest.raises(LogRolledBack):
-            replica.check_acknowledged(leader.id, answer.term, index + 1)
+            replica.check_log_has_acknowledged_entries(leader.id, answer.term, index + 1)
         # The leader sent the missing entries again before it answered.
         replica._claimed = [index, index - 1]
         with pytest.raises(LogRolledBack):
-            replica.check_acknowledged(leader.id, answer.term, index)
+            replica.check_log_has_acknowledged_entries(leader.id, answer.term, index)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from nodes.raft.log import (
     initialise_log,
 )
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import fit_to_store, recover_log
+from nodes.raft.recovery import align_log_with_store, recover_log
 from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
 from tests.paths import ROOT
 from tests.simulation.disk import PowerLoss, SimulatedDisk
@@ -39,7 +39,7 @@ def raft(tmp_path: Path) -> Path:
 
 
 @given(numbers, numbers, numbers, entries_of)
-def test_an_append_record_holds_what_was_put_in(term, vote, commit, entries):
+def test_append_record_round_trip(term, vote, commit, entries):
     hard_state = HardState(term, vote, commit)
     assert decode_append(encode_append(hard_state, entries)) == (hard_state, entries)
 
@@ -51,7 +51,7 @@ def test_any_payload_is_read_or_refused(payload):
             decode(payload)
 
 
-def test_a_new_log_is_empty_behind_its_base(raft):
+def test_new_log_is_empty_after_its_base(raft):
     recovered = recover(raft)
     assert recovered.entries == []
     state = recovered.log.state
@@ -64,7 +64,7 @@ def test_a_log_is_not_initialised_twice(raft):
         initialise_log(raft, voters=[1])
 
 
-def test_what_was_appended_is_there_again(raft):
+def test_appended_entries_are_recovered(raft):
     recovered = recover_log(raft, segment_bytes=300)
     write(recovered.log, 6, 40)
     recovered.log.close()
@@ -72,7 +72,7 @@ def test_what_was_appended_is_there_again(raft):
     again = recover(raft)
     assert again.entries == [entry(index) for index in range(6, 41)]
     assert again.log.state.hard_state == HardState(1, 1, 39)
-    assert again.last == LogPosition(40, 1)
+    assert again.last_position == LogPosition(40, 1)
 
 
 def test_a_later_record_replaces_a_conflicting_suffix(raft):
@@ -82,8 +82,8 @@ def test_a_later_record_replaces_a_conflicting_suffix(raft):
     log.close()
     recovered = recover(raft)
     assert [(one.index, one.term) for one in recovered.entries] == [(6, 1), (7, 1), (8, 1), (9, 2), (10, 2)]
-    assert recovered.term_at(9) == 2
-    assert recovered.term_at(11) is None
+    assert recovered.get_term_at(9) == 2
+    assert recovered.get_term_at(11) is None
 
 
 def in_memory(seed: int = 0) -> SimulatedDisk:
@@ -103,12 +103,12 @@ def test_a_tail_torn_at_any_byte_is_cut_off():
     for end in range(whole, len(data)):
         disk.file(path).data[:] = data[:end]
         recovered = recover_log(RAFT, disk=disk)
-        assert recovered.last == LogPosition(9, 1)
+        assert recovered.last_position == LogPosition(9, 1)
         assert recovered.log.state.hard_state == HardState(1, 1, 8)
         assert len(disk.file(path).data) == whole
         # Entries that are appended now must be readable later.
         recovered.log.append(HardState(8, 0, 9), [entry(10, 8)])
-        assert recover_log(RAFT, disk=disk).last == LogPosition(10, 8)
+        assert recover_log(RAFT, disk=disk).last_position == LogPosition(10, 8)
 
 
 def test_a_tail_whose_sectors_never_reached_the_disk_is_cut_off(raft):
@@ -122,9 +122,9 @@ def test_a_tail_whose_sectors_never_reached_the_disk_is_cut_off(raft):
         torn = bytearray(data)
         torn[sector * 512 : (sector + 1) * 512] = bytes(512)
         log.active_path.write_bytes(torn)
-        assert recover(raft).last == LogPosition(9, 1)
+        assert recover(raft).last_position == LogPosition(9, 1)
     log.active_path.write_bytes(data[:whole] + bytes(len(data) - whole))
-    assert recover(raft).last == LogPosition(9, 1)
+    assert recover(raft).last_position == LogPosition(9, 1)
 
 
 def test_a_byte_that_was_flipped_anywhere_is_damage():
@@ -141,7 +141,7 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
             assert caught.value.fields["file"] == str(path)
             assert int(caught.value.fields["byte"]) <= at
             disk.file(path).data[at] ^= 0x10
-    assert recover_log(RAFT, disk=disk).last.index == 20
+    assert recover_log(RAFT, disk=disk).last_position.index == 20
 
 
 def test_a_segment_that_is_missing_or_cut_is_damage(raft):
@@ -167,7 +167,7 @@ def test_a_segment_that_is_missing_or_cut_is_damage(raft):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere memory cannot be left out")
-def test_a_log_is_read_from_the_disk_and_not_from_memory(raft, monkeypatch):
+def test_log_read_bypasses_page_cache(raft, monkeypatch):
     dropped = []
     monkeypatch.setattr("os.posix_fadvise", lambda *what: dropped.append(what[1:]), raising=False)
     recover(raft)
@@ -202,7 +202,7 @@ def test_zeros_in_the_middle_of_the_last_segment_are_damage(raft):
         recover(raft)
 
 
-def test_a_users_bytes_cannot_pass_for_a_record(raft, tmp_path):
+def test_user_data_is_not_mistaken_for_a_record(raft, tmp_path):
     # A record of another log, in the body of an entry whose own head never reached the disk.
     initialise_log(tmp_path / "other", voters=[1])
     foreign = recover(tmp_path / "other").log.active_path.read_bytes()
@@ -213,7 +213,7 @@ def test_a_users_bytes_cannot_pass_for_a_record(raft, tmp_path):
     data = log.active_path.read_bytes()
     head = data.rindex(b"\xf5rec", 0, len(data) - len(foreign))
     log.active_path.write_bytes(data[:head] + bytes(len(data) - head - len(foreign)) + foreign)
-    assert recover(raft).last == LogPosition(7, 1)
+    assert recover(raft).last_position == LogPosition(7, 1)
 
 
 class RecordingDisk(Disk):
@@ -233,7 +233,7 @@ class RecordingDisk(Disk):
         self.syncs += 1
 
 
-def test_every_append_is_on_the_disk_when_it_returns_with_one_sync(raft):
+def test_append_is_durable_with_one_sync(raft):
     disk = RecordingDisk()
     log = recover_log(raft, disk=disk).log
     for index in range(6, 12):
@@ -246,28 +246,28 @@ def test_every_append_is_on_the_disk_when_it_returns_with_one_sync(raft):
     log.close()
 
 
-def test_a_store_level_with_the_log_changes_nothing(raft):
+def test_store_aligned_with_log_changes_nothing(raft):
     log = recover_log(raft).log
     write(log, 6, 20)
     log.close()
     recovered = recover_log(raft)
-    assert fit_to_store(recovered, (12, 1), "store") == 12
-    assert recovered.last == LogPosition(20, 1)
-    assert fit_to_store(recovered, (0, 0), "store") == INITIAL_INDEX
+    assert align_log_with_store(recovered, (12, 1), "store") == 12
+    assert recovered.last_position == LogPosition(20, 1)
+    assert align_log_with_store(recovered, (0, 0), "store") == INITIAL_INDEX
     # Applied entries are committed, even if the hard state on the disk is older.
-    assert fit_to_store(recovered, (20, 1), "store") == 20
+    assert align_log_with_store(recovered, (20, 1), "store") == 20
     assert recovered.log.state.hard_state.commit == 20
     recovered.log.close()
 
 
 @pytest.mark.parametrize("applied", [(100, 4), (15, 4)])
-def test_a_store_ahead_of_the_log_makes_it_start_anew(raft, applied):
+def test_store_ahead_of_log_resets_log(raft, applied):
     log = recover_log(raft).log
     for index in range(6, 16):
         log.append(HardState(2, 3, 8), [entry(index, 2)])
     log.close()
     recovered = recover_log(raft)
-    assert fit_to_store(recovered, applied, "store") == applied[0]
+    assert align_log_with_store(recovered, applied, "store") == applied[0]
     assert recovered.entries == []
     recovered.log.close()
     again = recover(raft).log.state
@@ -275,12 +275,12 @@ def test_a_store_ahead_of_the_log_makes_it_start_anew(raft, applied):
     assert again.hard_state == HardState(4, 0, applied[0])
 
 
-def test_a_vote_survives_when_the_log_starts_anew(raft):
+def test_vote_survives_log_reset(raft):
     log = recover_log(raft).log
     log.append(HardState(9, 3, 5), [])
     log.close()
     recovered = recover_log(raft)
-    fit_to_store(recovered, (100, 4), "store")
+    align_log_with_store(recovered, (100, 4), "store")
     recovered.log.close()
     assert recover(raft).log.state.hard_state == HardState(9, 3, 100)
 
@@ -290,16 +290,16 @@ def test_a_store_that_contradicts_the_committed_log_is_refused(raft):
     write(log, 6, 20)
     log.close()
     with pytest.raises(DamagedLog):
-        fit_to_store(recover(raft), (10, 2), "store")
+        align_log_with_store(recover(raft), (10, 2), "store")
 
 
 def test_a_store_older_than_the_log_is_refused(tmp_path):
     initialise_log(tmp_path / "raft", index=1_000_000_100, term=8, voters=[1])
     with pytest.raises(DamagedStore):
-        fit_to_store(recover(tmp_path / "raft"), (0, 0), "store")
+        align_log_with_store(recover(tmp_path / "raft"), (0, 0), "store")
 
 
-def test_whenever_the_power_is_lost_all_that_was_acknowledged_is_there_again():
+def test_acknowledged_entries_survive_power_loss_at_any_point():
     finished = False
     for power in range(120):
         disk = in_memory(power)
@@ -310,7 +310,7 @@ def test_whenever_the_power_is_lost_all_that_was_acknowledged_is_there_again():
             for index in range(6, 22):
                 log.append(HardState(1, 1, index - 1), [entry(index)])
                 acknowledged = index
-            compacted = log.compactable(15, 300)
+            compacted = log.find_compaction_index(15, 300)
             log.compact(LogPosition(compacted, 1))
             base = compacted
             log.reset(LogState(HardState(2, 0, 50), LogPosition(50, 2), (1,)))
@@ -320,13 +320,13 @@ def test_whenever_the_power_is_lost_all_that_was_acknowledged_is_there_again():
         disk.power = None
         recovered = recover_log(RAFT, segment_bytes=300, disk=disk)
         found = recovered.log.state.base.index
-        assert recovered.last.index >= acknowledged
+        assert recovered.last_position.index >= acknowledged
         assert found >= base
-        assert [one.index for one in recovered.entries] == list(range(found + 1, recovered.last.index + 1))
+        assert [one.index for one in recovered.entries] == list(range(found + 1, recovered.last_position.index + 1))
     assert finished
 
 
-def test_what_a_killed_process_wrote_is_on_the_disk_before_the_next_one_goes_on():
+def test_recovery_syncs_writes_of_killed_process():
     # Its records stay in the page cache, and the next process reads them: as if they could not be lost.
     kept = 0
     for power in range(1, 12):
@@ -340,9 +340,9 @@ def test_what_a_killed_process_wrote_is_on_the_disk_before_the_next_one_goes_on(
         found = recover_log(RAFT, segment_bytes=150, disk=disk)
         disk.crash(power=True)
         again = recover_log(RAFT, segment_bytes=150, disk=disk)
-        assert again.last == found.last
+        assert again.last_position == found.last_position
         assert again.log.state.hard_state == found.log.state.hard_state
-        kept += found.last.index > 5
+        kept += found.last_position.index > 5
     assert kept > 5
 
 
@@ -350,7 +350,7 @@ HARD = HardState(2, 1, 5)
 
 
 @pytest.mark.parametrize("records", [[[6, 7], [9]], [[6, 8]], [[6, 7, 7]]])
-def test_entries_that_do_not_follow(tmp_path: Path, records: list[list[int]]) -> None:
+def test_non_consecutive_entries_are_damage(tmp_path: Path, records: list[list[int]]) -> None:
     initialise_log(tmp_path, voters=[1])
     log = recover_log(tmp_path).log
     for indexes in records:
@@ -360,7 +360,7 @@ def test_entries_that_do_not_follow(tmp_path: Path, records: list[list[int]]) ->
         recover_log(tmp_path)
 
 
-def test_the_last_hard_state_counts(tmp_path: Path) -> None:
+def test_last_hard_state_wins(tmp_path: Path) -> None:
     initialise_log(tmp_path, voters=[1])
     log = recover_log(tmp_path).log
     log.append(HARD, [StoredEntry(6, 2, b"x")])
@@ -375,28 +375,28 @@ def test_compaction_drops_whole_segments_and_keeps_the_rest(raft):
     log = recover_log(raft, segment_bytes=400).log
     write(log, 6, 60)
     size = log.size
-    index = log.compactable(40, 500)
+    index = log.find_compaction_index(40, 500)
     assert INITIAL_INDEX < index <= 40
     log.compact(LogPosition(index, 1))
     assert log.size < size
-    assert log.compactable(index, 500) == 0
+    assert log.find_compaction_index(index, 500) == 0
     write(log, 61, 65)
     log.close()
     recovered = recover(raft, segment_bytes=400)
     assert recovered.log.state.base == LogPosition(index, 1)
     assert recovered.entries == [entry(one) for one in range(index + 1, 66)]
-    assert recovered.term_at(index) == 1
+    assert recovered.get_term_at(index) == 1
 
 
 def test_compaction_keeps_a_tail_for_slow_followers(raft):
     log = recover_log(raft, segment_bytes=400).log
     write(log, 6, 60)
-    log.compact(LogPosition(log.compactable(60, 1000), 1))
+    log.compact(LogPosition(log.find_compaction_index(60, 1000), 1))
     assert log.size >= 1000
     log.close()
 
 
-class Forgetful(Disk):
+class NoRemoveDisk(Disk):
     """Removes no segment, like a crash just before."""
 
     def remove(self, path: Path) -> None:
@@ -408,20 +408,20 @@ def test_compaction_up_to_an_index_whose_commit_was_never_written(raft):
     log = recover_log(raft, segment_bytes=400).log
     for index in range(6, 41):
         log.append(HardState(1, 1, 5), [entry(index)])
-    index = log.compactable(30, 500)
+    index = log.find_compaction_index(30, 500)
     assert index > 5
     log.compact(LogPosition(index, 1))
     log.close()
     assert recover(raft, segment_bytes=400).log.state.hard_state.commit == index
 
 
-def test_a_suffix_replaced_from_before_what_is_left_of_the_old_one(raft):
+def test_suffix_replaced_from_before_oldest_remaining_entry(raft):
     log = recover_log(raft, segment_bytes=400).log
     write(log, 6, 30)
     log.append(HardState(2, 0, 9), [entry(10, 2)])
     for index in range(11, 31):
         log.append(HardState(2, 0, index - 1), [entry(index, 2)])
-    log.compact(LogPosition(log.compactable(28, 400), 2))
+    log.compact(LogPosition(log.find_compaction_index(28, 400), 2))
     base = log.state.base
     log.close()
     assert base.index > 10
@@ -430,11 +430,11 @@ def test_a_suffix_replaced_from_before_what_is_left_of_the_old_one(raft):
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_segments_of_what_was_replaced_do_not_wait_for_the_log_to_get_there_again(raft, restarted):
-    disk = Forgetful() if restarted else Disk()
+def test_segments_of_replaced_entries_are_removed_at_once(raft, restarted):
+    disk = NoRemoveDisk() if restarted else Disk()
     log = recover_log(raft, segment_bytes=400, disk=disk).log
     write(log, 6, 60)
-    log.compact(LogPosition(log.compactable(20, 0), 1))
+    log.compact(LogPosition(log.find_compaction_index(20, 0), 1))
     base, long = log.state.base.index, log.size
     for index in range(base + 1, base + 3):
         log.append(HardState(2, 0, base), [entry(index, 2)])
@@ -451,16 +451,16 @@ def test_a_segment_of_which_only_the_tail_was_replaced_stays(raft):
     write(log, 6, 60)
     # The first segment holds 6, 7 and 8.
     log.append(HardState(2, 0, 7), [entry(8, 2)])
-    assert log.compactable(8, 0) == 7
+    assert log.find_compaction_index(8, 0) == 7
     log.close()
     assert [(one.index, one.term) for one in recover(raft).entries] == [(6, 1), (7, 1), (8, 2)]
 
 
 def test_a_crash_between_compaction_and_removal_loses_nothing(raft):
-    log = recover_log(raft, segment_bytes=400, disk=Forgetful()).log
+    log = recover_log(raft, segment_bytes=400, disk=NoRemoveDisk()).log
     write(log, 6, 60)
     before = sorted(raft.glob("*.log"))
-    index = log.compactable(40, 500)
+    index = log.find_compaction_index(40, 500)
     log.compact(LogPosition(index, 1))
     log.close()
     assert sorted(raft.glob("*.log")) == before
@@ -470,7 +470,7 @@ def test_a_crash_between_compaction_and_removal_loses_nothing(raft):
     assert len(sorted(raft.glob("*.log"))) < len(before)
 
 
-def test_a_reset_forgets_what_was_before(raft):
+def test_reset_discards_earlier_entries(raft):
     log = recover_log(raft).log
     write(log, 6, 20)
     log.reset(LogState(HardState(3, 0, 100), LogPosition(100, 3), (1, 2, 3, 5)))
@@ -483,12 +483,12 @@ def test_a_reset_forgets_what_was_before(raft):
 
 
 def test_a_crash_between_reset_and_removal_brings_no_old_entry_back(raft):
-    log = recover_log(raft, disk=Forgetful()).log
+    log = recover_log(raft, disk=NoRemoveDisk()).log
     write(log, 6, 20)
     log.reset(LogState(HardState(3, 0, 10), LogPosition(10, 3), (1, 2, 3)))
     log.close()
     assert len(list(raft.glob("*.log"))) == 2
-    assert recover(raft).last == LogPosition(10, 3)
+    assert recover(raft).last_position == LogPosition(10, 3)
     assert len(list(raft.glob("*.log"))) == 1
 
 
@@ -498,58 +498,63 @@ OPTIONS = ConsensusOptions(keep_bytes=10, hold_bytes=100)
 def limits(retention: LogRetention, *, durable: int = 90, first: int = 21, **followers: int) -> dict[int, int]:
     """Return up to which index entries may go, by the bytes that must be left."""
     heard = {int(name[1:]): match for name, match in followers.items()}
-    return {keep: index for index, keep in retention.limits(durable=durable, first=first, followers=heard)}
+    return {
+        keep: index
+        for index, keep in retention.compute_compaction_limits(
+            durable_index=durable, first_index=first, match_indexes=heard
+        )
+    }
 
 
-def test_without_anybody_behind_only_the_store_needs_the_log():
+def test_only_store_retains_log_without_lagging_followers():
     assert limits(LogRetention(OPTIONS)) == {10: 90, 75: 90, 100: 90}
     assert limits(LogRetention(OPTIONS), n2=95, n3=90) == {10: 90, 75: 90, 100: 90}
 
 
-def test_a_checkpoint_under_way_holds_three_quarters_of_what_may_be_held():
+def test_checkpoint_transfer_retains_three_quarters_of_limit():
     retention = LogRetention(OPTIONS)
-    retention.made(40)
-    retention.made(30)
+    retention.add_checkpoint(40)
+    retention.add_checkpoint(30)
     assert limits(retention) == {10: 30, 75: 90, 100: 90}
-    retention.gone(30)
+    retention.remove_checkpoint(30)
     assert limits(retention) == {10: 40, 75: 90, 100: 90}
 
 
-def test_a_follower_that_catches_up_holds_all_of_it():
+def test_catching_up_follower_retains_full_limit():
     assert limits(LogRetention(OPTIONS), n2=50, n3=80) == {10: 50, 75: 50, 100: 90}
 
 
-def test_a_follower_behind_the_log_holds_nothing():
+def test_follower_behind_log_start_retains_nothing():
     assert limits(LogRetention(OPTIONS), n2=19) == {10: 90, 75: 90, 100: 90}
     assert limits(LogRetention(OPTIONS), n2=20) == {10: 20, 75: 20, 100: 90}
 
 
-def test_what_a_follower_has_installed_is_held_for_it_until_it_says_so():
+def test_log_is_retained_after_installation_until_follower_reports():
     retention = LogRetention(OPTIONS)
-    retention.made(40)
-    retention.sent(2, 40)
-    retention.arrived(2)
-    retention.gone(40)
+    retention.add_checkpoint(40)
+    retention.record_checkpoint_sent(2, 40)
+    retention.record_checkpoint_installed(2)
+    retention.remove_checkpoint(40)
     assert limits(retention, n2=0) == {10: 40, 75: 40, 100: 90}
     assert limits(retention, n2=45) == {10: 45, 75: 45, 100: 90}
     assert limits(retention, n2=0) == {10: 90, 75: 90, 100: 90}
 
 
-def test_nothing_is_held_for_a_follower_that_died_with_what_it_installed():
+def test_log_is_not_retained_for_follower_that_died_after_installation():
     retention = LogRetention(OPTIONS)
-    retention.sent(2, 40)
-    retention.arrived(2)
+    retention.record_checkpoint_sent(2, 40)
+    retention.record_checkpoint_installed(2)
     assert limits(retention) == {10: 90, 75: 90, 100: 90}
 
 
-def test_a_checkpoint_that_the_log_has_passed_is_of_no_use():
+def test_checkpoint_behind_compacted_log_is_obsolete():
     retention = LogRetention(OPTIONS)
     for index in (30, 40, 50):
-        retention.made(index)
-    assert retention.passed(40) == {30}
+        retention.add_checkpoint(index)
+    assert retention.find_obsolete_checkpoints(40) == {30}
 
 
-def test_the_bounds_are_those_that_the_documents_name():
+def test_log_limits_match_documentation():
     options = ConsensusOptions()
     text = (ROOT / "docs" / "limits.md").read_text()
     for size in (

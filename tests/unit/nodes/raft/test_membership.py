@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from nodes.raft import peers
-from nodes.service.serving import MAX_LAG, Voter, check_caught_up, check_majority
+from nodes.service.serving import MAX_LEARNER_LAG, MemberProgress, check_learner_caught_up, check_majority_reachable
 from quiesce.errors import (
     MembershipChangeRefused,
     MembershipChanging,
@@ -15,7 +15,15 @@ from quiesce.errors import (
     UnknownNode,
 )
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
-from tests.unit.nodes.raft.cluster import CLUSTER_ID, Dictionary, InProcessCluster, Node, command, free_address, send
+from tests.unit.nodes.raft.cluster import (
+    CLUSTER_ID,
+    DictStateMachine,
+    InProcessCluster,
+    InProcessNode,
+    command,
+    free_address,
+    send,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(60)
@@ -26,25 +34,27 @@ def add(node: int, address: str = "127.0.0.1:9") -> MembershipChange:
     return MembershipChange(add=Membership.Node(node_id=node, address=address))
 
 
-def removed_at(node: Node) -> list[int]:
+def removed_at(node: InProcessNode) -> list[int]:
     held = node.state.membership
     return [] if held is None else list(held.removed)
 
 
-async def agreed(cluster: InProcessCluster, voters: list[int], learners: list[int] | None = None) -> None:
+async def wait_for_configuration(
+    cluster: InProcessCluster, voters: list[int], learners: list[int] | None = None
+) -> None:
     """Wait until the core and the state of every node say the same."""
     learners = learners or []
-    await cluster.settled()
+    await cluster.wait_until_settled()
     for node in cluster.nodes.values():
         held = node.state.membership
         assert held is not None
         assert [one.node_id for one in held.nodes if not one.learner] == voters
         assert [one.node_id for one in held.nodes if one.learner] == learners
-        status = node.consensus.status
+        status = node.consensus.get_status
         await until(lambda status=status: (status().voters, status().learners) == (voters, learners))
 
 
-async def test_a_cluster_grows_and_shrinks_while_it_takes_writes(tmp_path):
+async def test_cluster_grows_and_shrinks_during_writes(tmp_path):
     async with InProcessCluster(tmp_path, size=1) as cluster:
         await cluster.adopt()
         written = itertools.count()
@@ -72,7 +82,7 @@ async def test_a_cluster_grows_and_shrinks_while_it_takes_writes(tmp_path):
             await cluster.stop(old)
         stop.set()
         await writer
-        await agreed(cluster, [5])
+        await wait_for_configuration(cluster, [5])
         assert removed_at(cluster.nodes[5]) == [1, 2, 3, 4]
         taken = cluster.nodes[5].state.values
         assert set(taken.values()) == {1}
@@ -82,7 +92,7 @@ async def test_a_cluster_grows_and_shrinks_while_it_takes_writes(tmp_path):
         await cluster.stop(5)
         await cluster.start(5)
         await cluster.write("last")
-        await agreed(cluster, [5])
+        await wait_for_configuration(cluster, [5])
         assert cluster.nodes[5].state.values == {**taken, "last": 1}
 
 
@@ -96,64 +106,64 @@ async def test_a_node_that_joins_gets_a_checkpoint_and_can_be_started_before_it_
         assert node.state.applied == (0, 0)
         await cluster.change(add=Membership.Node(node_id=2, address=cluster.members[2]))
         await until(lambda: node.state.applied[0] > 30)
-        await agreed(cluster, [1], [2])
+        await wait_for_configuration(cluster, [1], [2])
         assert node.state.values == cluster.nodes[1].state.values
         # It reads, by way of the leader, and is no candidate for leadership.
-        await node.consensus.read_barrier(timeout_s=10)
-        assert cluster.nodes[1].consensus.status().peers[2].learner
+        await node.consensus.await_read_barrier(timeout_s=10)
+        assert cluster.nodes[1].consensus.get_status().peers[2].learner
         with pytest.raises(UnknownNode):
             await cluster.nodes[1].consensus.transfer_leadership(2, timeout_s=1)
         await cluster.stop(2)
         again = await cluster.start(2)
         await cluster.write("more")
-        await agreed(cluster, [1], [2])
+        await wait_for_configuration(cluster, [1], [2])
         assert again.state.values["more"] == 1
 
 
-async def test_a_learner_does_not_count(tmp_path):
+async def test_learner_does_not_count_toward_quorum(tmp_path):
     async with InProcessCluster(tmp_path, size=2) as cluster:
         await cluster.adopt()
         await cluster.add(3)
-        await agreed(cluster, [1, 2], [3])
+        await wait_for_configuration(cluster, [1, 2], [3])
         leader = await cluster.leader()
         await cluster.stop(3)
         await cluster.write("without the learner")
         await cluster.start(3)
-        await agreed(cluster, [1, 2], [3])
+        await wait_for_configuration(cluster, [1, 2], [3])
         await cluster.stop(3 - leader.id)
         with pytest.raises(OutcomeUnknown):
             await leader.consensus.propose(command("with the learner only"), timeout_s=30)
         assert leader.state.values == {"without the learner": 1}
-        assert cluster.nodes[3].consensus.status().role == 1
+        assert cluster.nodes[3].consensus.get_status().role == 1
         await cluster.start(3 - leader.id)
-        await agreed(cluster, [1, 2], [3])
+        await wait_for_configuration(cluster, [1, 2], [3])
         # With a vote it does.
         await cluster.change(promote=3)
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
         # Also after a restart that has nothing to apply again.
         for node in (1, 2, 3):
-            cluster.nodes[node].state.durable_index()
+            cluster.nodes[node].state.sync_applied_entries()
             await cluster.stop(node)
         for node in (1, 2, 3):
             await cluster.start(node)
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
         await cluster.stop((await cluster.leader()).id)
         await cluster.write("two of three")
 
 
-async def test_a_node_that_was_away_when_it_was_removed_is_told_and_does_not_disturb(tmp_path, monkeypatch):
+async def test_node_removed_while_down_learns_it_without_disruption(tmp_path, monkeypatch):
     # It does not get the entry that removes it.
-    monkeypatch.setattr(peers, "_PARTING_S", 0.0)
+    monkeypatch.setattr(peers, "_REMOVED_LINK_GRACE_S", 0.0)
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.adopt()
         leader = await cluster.leader()
         away = next(node for node in (1, 2, 3) if node != leader.id)
         stays = [node for node in (1, 2, 3) if node != away]
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
         await cluster.stop(away)
         await cluster.change(remove=away)
-        await agreed(cluster, stays)
-        term = leader.consensus.status().term
+        await wait_for_configuration(cluster, stays)
+        term = leader.consensus.get_status().term
 
         with pytest.raises(NodeRemoved) as caught:
             await send(leader, away)
@@ -163,12 +173,12 @@ async def test_a_node_that_was_away_when_it_was_removed_is_told_and_does_not_dis
         await back.gone.wait()
         assert removed_at(back) == []
         await cluster.write("more")
-        assert leader.consensus.status().term == term
+        assert leader.consensus.get_status().term == term
         await cluster.stop(away)
-        await agreed(cluster, stays)
+        await wait_for_configuration(cluster, stays)
 
 
-async def test_a_leader_that_is_removed_leaves_and_the_others_go_on(tmp_path):
+async def test_removed_leader_stops_and_cluster_continues(tmp_path):
     async with InProcessCluster(tmp_path, departure_s=1.0) as cluster:
         await cluster.adopt()
         leader = await cluster.leader()
@@ -176,29 +186,29 @@ async def test_a_leader_that_is_removed_leaves_and_the_others_go_on(tmp_path):
         outcome = await leader.consensus.propose(change, timeout_s=10)
         assert leader.id in outcome.membership.removed
         await leader.gone.wait()
-        assert leader.consensus.status().leader_id != leader.id
+        assert leader.consensus.get_status().leader_id != leader.id
         assert (await cluster.leader()).id != leader.id
         await cluster.write("more")
-        leader.state.durable_index()
+        leader.state.sync_applied_entries()
         await cluster.stop(leader.id)
-        await agreed(cluster, [node for node in (1, 2, 3) if node != leader.id])
+        await wait_for_configuration(cluster, [node for node in (1, 2, 3) if node != leader.id])
         # It also ends after a restart, even if no other node runs.
         for other in list(cluster.nodes):
             await cluster.stop(other)
-        assert Dictionary(leader.directory / "store").membership is not None
+        assert DictStateMachine(leader.directory / "store").membership is not None
         again = await cluster.start(leader.id)
         await again.gone.wait()
         await cluster.stop(leader.id)
 
 
-async def test_the_half_of_a_pair_that_stays_needs_the_other_no_more(tmp_path):
+async def test_remaining_node_of_pair_works_alone(tmp_path):
     async with InProcessCluster(tmp_path, size=2) as cluster:
         await cluster.adopt()
-        await agreed(cluster, [1, 2])
+        await wait_for_configuration(cluster, [1, 2])
         leader = await cluster.leader()
         other = cluster.nodes[3 - leader.id]
         # The leader dies when it has committed the removal and said so, before it has applied it.
-        leader.state.gate = dies
+        leader.state.gate = crash
         change = Command(change_membership=MembershipChange(remove=other.id))
         asked = asyncio.create_task(leader.consensus.propose(change, timeout_s=30))
         await until(lambda: removed_at(other) == [other.id])
@@ -211,58 +221,60 @@ async def test_the_half_of_a_pair_that_stays_needs_the_other_no_more(tmp_path):
         cluster.failures.clear()
         await cluster.start(leader.id)
         await cluster.write("alone")
-        await agreed(cluster, [leader.id])
+        await wait_for_configuration(cluster, [leader.id])
 
 
-def dies(*_: object) -> None:
+def crash(*_: object) -> None:
     raise RuntimeError("dies")
 
 
-class DeadlyCore:
+class CrashingCore:
     """A core that ends the process when it is to be configured."""
 
     def __init__(self, core: object) -> None:
         self._core = core
 
     def __getattr__(self, name: str) -> object:
-        return dies if name == "configure" else getattr(self._core, name)
+        return crash if name == "configure" else getattr(self._core, name)
 
 
-def before_the_store(node: Node) -> None:
-    node.state.gate = dies
+def crash_before_store(node: InProcessNode) -> None:
+    node.state.gate = crash
 
 
-def before_the_core(node: Node) -> None:
+def crash_before_core(node: InProcessNode) -> None:
     def told(*_: object) -> None:
-        node.state.durable_index()
-        dies()
+        node.state.sync_applied_entries()
+        crash()
 
-    node.consensus._node.membership_applied = told
+    node.consensus._node.on_membership_applied = told
 
 
-def in_the_core(node: Node) -> None:
+def crash_in_core(node: InProcessNode) -> None:
     membership = node.consensus._node._membership
-    membership._core = DeadlyCore(membership._core)
+    membership._core = CrashingCore(membership._core)
 
 
-def in_the_core_with_the_store_on_disk(node: Node) -> None:
-    in_the_core(node)
-    told = node.consensus._node.membership_applied
+def crash_in_core_after_store_sync(node: InProcessNode) -> None:
+    crash_in_core(node)
+    told = node.consensus._node.on_membership_applied
 
     def durable(*args: object) -> None:
-        node.state.durable_index()
+        node.state.sync_applied_entries()
         told(*args)
 
-    node.consensus._node.membership_applied = durable
+    node.consensus._node.on_membership_applied = durable
 
 
-@pytest.mark.parametrize("crash", [before_the_store, before_the_core, in_the_core, in_the_core_with_the_store_on_disk])
+@pytest.mark.parametrize(
+    "crash", [crash_before_store, crash_before_core, crash_in_core, crash_in_core_after_store_sync]
+)
 @pytest.mark.parametrize("change", [MembershipChange(promote=2), MembershipChange(remove=2), add(3)], ids=str)
-async def test_a_crash_anywhere_in_a_change_leaves_it_to_be_finished(tmp_path, crash, change):
+async def test_membership_change_completes_after_crash_at_any_step(tmp_path, crash, change):
     async with InProcessCluster(tmp_path, size=1) as cluster:
         await cluster.adopt()
         await cluster.add(2)
-        await agreed(cluster, [1], [2])
+        await wait_for_configuration(cluster, [1], [2])
         crash(cluster.nodes[1])
         asked = asyncio.create_task(cluster.nodes[1].consensus.propose(Command(change_membership=change), timeout_s=30))
         await until(lambda: len(cluster.failures) > 0)
@@ -274,17 +286,17 @@ async def test_a_crash_anywhere_in_a_change_leaves_it_to_be_finished(tmp_path, c
         await cluster.start(1)
         match change.WhichOneof("change"):
             case "promote":
-                await agreed(cluster, [1, 2])
+                await wait_for_configuration(cluster, [1, 2])
             case "remove":
                 await cluster.nodes[2].gone.wait()
                 await cluster.stop(2)
-                await agreed(cluster, [1])
+                await wait_for_configuration(cluster, [1])
             case "add":
-                await agreed(cluster, [1], [2, 3])
+                await wait_for_configuration(cluster, [1], [2, 3])
         await cluster.write("more")
 
 
-async def test_a_change_that_the_state_refuses_leaves_the_core_as_it_was(tmp_path):
+async def test_refused_change_leaves_core_unchanged(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         # Before anybody has said who the members are.
         assert (await cluster.change(remove=2)).failure.reason == "MEMBERSHIP_CHANGE_REFUSED"
@@ -293,17 +305,17 @@ async def test_a_change_that_the_state_refuses_leaves_the_core_as_it_was(tmp_pat
         outcome = await cluster.change(add=Membership.Node(node_id=1, address="h:1"))
         assert outcome.failure.reason == NodeIdTaken.reason()
         assert (await cluster.change(remove=9)).failure.reason == UnknownNode.reason()
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
         for node in list(cluster.nodes):
             await cluster.stop(node)
         for node in cluster.members:
             await cluster.start(node)
         await cluster.write("more")
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
         await cluster.change(remove=(await cluster.leader()).id % 3 + 1)
 
 
-async def test_of_two_changes_at_once_one_is_refused(tmp_path):
+async def test_one_of_two_concurrent_changes_is_refused(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.adopt()
         leader = (await cluster.leader()).consensus
@@ -315,11 +327,11 @@ async def test_of_two_changes_at_once_one_is_refused(tmp_path):
         assert [type(answer) for answer in answers[1:]] == [MembershipChanging, MembershipChanging]
         # The first change is complete when its caller gets the answer. So the next one can follow at once.
         assert (await leader.propose(changes[1], timeout_s=10)).HasField("membership")
-        await agreed(cluster, [1, 2, 3], [4, 5])
-        assert leader.addresses()[5] == "127.0.0.1:5"
+        await wait_for_configuration(cluster, [1, 2, 3], [4, 5])
+        assert leader.get_client_addresses()[5] == "127.0.0.1:5"
 
 
-async def test_a_node_that_moved_is_reached_where_it_says_that_it_is(tmp_path):
+async def test_moved_node_is_reached_at_reported_address(tmp_path):
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.adopt()
         leader = await cluster.leader()
@@ -329,29 +341,29 @@ async def test_a_node_that_moved_is_reached_where_it_says_that_it_is(tmp_path):
         moved = await cluster.start(moves, {**cluster.members, moves: address})
         await cluster.write("found")
         await until(lambda: moved.state.values == {"found": 1})
-        assert leader.consensus.members()[moves] == cluster.members[moves]
+        assert leader.consensus.get_member_addresses()[moves] == cluster.members[moves]
 
         node = Membership.Node(node_id=moves, address=address)
         await cluster.propose(Command(time_ms=1, change_addresses=Membership(nodes=[node])))
-        await agreed(cluster, [1, 2, 3])
-        await until(lambda: leader.consensus.members()[moves] == address)
+        await wait_for_configuration(cluster, [1, 2, 3])
+        await until(lambda: leader.consensus.get_member_addresses()[moves] == address)
         await cluster.write("more")
-        await agreed(cluster, [1, 2, 3])
+        await wait_for_configuration(cluster, [1, 2, 3])
 
 
-def test_a_vote_only_for_who_has_caught_up() -> None:
-    check_caught_up(4, Voter(5_000 - MAX_LAG, True), 5_000)
+def test_only_caught_up_learner_is_promoted() -> None:
+    check_learner_caught_up(4, MemberProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
     with pytest.raises(MembershipChangeRefused) as refused:
-        check_caught_up(4, Voter(7, True), 5_000)
+        check_learner_caught_up(4, MemberProgress(7, True), 5_000)
     # By these the command line knows that it may wait, and shows how far it is.
     assert (refused.value.fields["match_index"], refused.value.fields["last_index"]) == ("7", "5000")
-    with pytest.raises(MembershipChangeRefused, match=f"{MAX_LAG + 1} entries"):
-        check_caught_up(4, Voter(4_999 - MAX_LAG, True), 5_000)
+    with pytest.raises(MembershipChangeRefused, match=f"{MAX_LEARNER_LAG + 1} entries"):
+        check_learner_caught_up(4, MemberProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
     with pytest.raises(MembershipChangeRefused, match="a copy of the store"):
-        check_caught_up(4, Voter(0, True), 7)
-    for silent in (None, Voter(5_000, False)):
+        check_learner_caught_up(4, MemberProgress(0, True), 7)
+    for silent in (None, MemberProgress(5_000, False)):
         with pytest.raises(MembershipChangeRefused, match="does not answer"):
-            check_caught_up(4, silent, 5_000)
+            check_learner_caught_up(4, silent, 5_000)
 
 
 @pytest.mark.parametrize(
@@ -366,10 +378,12 @@ def test_a_vote_only_for_who_has_caught_up() -> None:
         ([1, 2, 3, 4, 5], [1, 3, 5], True),
     ],
 )
-def test_a_majority_of_those_who_will_vote_must_answer(after: list[int], answering: list[int], enough: bool) -> None:
-    seen = {node: Voter(9, node in answering) for node in after[:-1]} | {node: Voter(9, True) for node in answering}
+def test_change_requires_active_majority_of_new_voters(after: list[int], answering: list[int], enough: bool) -> None:
+    seen = {node: MemberProgress(9, node in answering) for node in after[:-1]} | {
+        node: MemberProgress(9, True) for node in answering
+    }
     if enough:
-        check_majority(after, seen)
+        check_majority_reachable(after, seen)
         return
     with pytest.raises(MembershipChangeRefused, match="do not answer"):
-        check_majority(after, seen)
+        check_majority_reachable(after, seen)

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodes.raft.log import HardState, StoredEntry, initialise_log
-from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack
+from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.recovery import recover, recover_log
-from quiesce._native import RaftCore
+from nodes.raft.recovery import recover_log, recover_raft_state
+from quiesce_core._native import RaftCore
 from tests.simulation.disk import SimulatedDisk
 from tests.simulation.durable import DurableState
 from tests.simulation.messages import (
@@ -26,7 +26,7 @@ from tests.simulation.messages import (
 RAFT = Path("/data/raft")
 
 
-class Sent:
+class RecordingEffects:
     """Notes what was on its disk when a node sent what."""
 
     applied = 5
@@ -40,23 +40,23 @@ class Sent:
         self.durable.refresh()
         self.messages += [(read_message(message), self.durable.hard_state) for _, message in messages]
 
-    def discard(self, directory):
+    def discard_checkpoint(self, directory):
         self.discarded.append(directory)
 
-    def install(self, directory, done):
+    def install_checkpoint(self, directory, done):
         raise AssertionError("it was to be refused")
 
-    def leader_changed(self):
+    def on_leader_changed(self):
         pass
 
-    def accepts_entries(self):
+    def can_accept_entries(self):
         return False
 
-    def make_checkpoint(self):
+    def create_checkpoint(self):
         pass
 
 
-class Empty:
+class EmptyState:
     applied = (0, 0)
     membership = None
 
@@ -67,15 +67,22 @@ def replica(node_id: int, voters: list[int], learners: list[int], entries: Seque
     if entries:
         recover_log(RAFT, disk=disk).log.append(HardState(1, 1, 5), entries)
     options = ConsensusOptions(disk=disk, **bounds)
-    core, log, _ = recover(node_id, RAFT, Empty(), options, priority=0)
-    sent = Sent(DurableState(disk, RAFT, RAFT.parent / "store"))
+    core, log, _ = recover_raft_state(node_id, RAFT, EmptyState(), options, priority=0)
+    sent = RecordingEffects(DurableState(disk, RAFT, RAFT.parent / "store"))
     made = RaftNode(
-        node_id=node_id, core=core, log=log, applier=sent, effects=sent, post=None, options=options, context=lambda: b""
+        node_id=node_id,
+        core=core,
+        log=log,
+        applier=sent,
+        effects=sent,
+        post=None,
+        options=options,
+        new_read_context=lambda: b"",
     )
     return made, sent
 
 
-def test_the_only_voter_writes_its_term_down_before_a_learner_hears_of_it():
+def test_single_voter_persists_term_before_sending_to_learner():
     # An eraftpb.Entry of index 6 and term 1 that is not known to be committed.
     made, sent = replica(1, [1], [2], [StoredEntry(6, 1, b"\x10\x01\x18\x06")])
     for _ in range(40):
@@ -86,7 +93,7 @@ def test_the_only_voter_writes_its_term_down_before_a_learner_hears_of_it():
 
 
 def test_the_first_member_of_a_new_cluster_starts_the_first_election_at_once():
-    def asks(made: RaftNode, sent: Sent, ticks: int) -> bool:
+    def asks(made: RaftNode, sent: RecordingEffects, ticks: int) -> bool:
         sent.messages.clear()
         for _ in range(ticks):
             made.tick()
@@ -99,18 +106,18 @@ def test_the_first_member_of_a_new_cluster_starts_the_first_election_at_once():
     assert asks(made, sent, ticks=4)
     # The other members may start later.
     assert asks(made, sent, ticks=4)
-    made.take([answer(HEARTBEAT, 2)])
+    made.process_events([build_response(HEARTBEAT, 2)])
     assert not asks(made, sent, ticks=4)
 
 
-def test_a_change_of_the_membership_is_committed_on_disk_before_anybody_hears_of_it():
+def test_membership_commit_is_persisted_before_it_is_sent():
     made, sent = replica(1, [1], [2])
     for _ in range(40):
         made.tick()
     # All that was committed before counts as applied.
     made.core.advance_apply_to(made.status.commit)
-    made.take([PeerMessages(2, [acknowledged(2, made.status.term, 6)], 0)])
-    made.take([lambda: made.change_membership(1, "remove", 2, b"")])
+    made.process_events([PeerMessages(2, [acknowledged(2, made.status.term, 6)], 0)])
+    made.process_events([lambda: made.change_membership(1, "remove", 2, b"")])
     change = made.core.status().last_index
     assert made.core.status().commit == change
     told = [on_disk.commit for message, on_disk in sent.messages if message.commit >= change]
@@ -123,31 +130,31 @@ def acknowledged(sender: int, term: int, index: int) -> bytes:
     return bytes([0x08, APPEND_RESPONSE, 0x10, 1, 0x18, sender, 0x20, term, 0x30, index])
 
 
-def answer(kind: int, term: int) -> PeerMessages:
+def build_response(kind: int, term: int) -> PeerMessages:
     """Return an answer of node 2 without further fields, such as a vote."""
     return PeerMessages(2, [bytes([0x08, kind, 0x10, 1, 0x18, 2, 0x20, term])], 0)
 
 
-def test_proposals_gather_while_an_entry_is_replicated_and_then_share_the_next_one():
+def test_proposals_are_batched_while_an_entry_is_replicated():
     made, sent = replica(1, [1, 2, 3], [])
     elect(made, sent)
 
     last = []
     for number, committed in enumerate([0, 0, 0, 7, 0, 8, 0]):
         if committed:
-            made.take([PeerMessages(2, [acknowledged(2, 2, committed)], 0)])
+            made.process_events([PeerMessages(2, [acknowledged(2, 2, committed)], 0)])
         else:
-            made.take([Proposal(number, b"data")])
+            made.process_events([Proposal(number, b"data")])
         last.append(made.core.status().last_index)
     # The first one leaves at once, and so does the last one.
     assert last == [7, 7, 7, 8, 8, 9, 9]
-    made.take([PeerMessages(2, [acknowledged(2, 2, 9)], 0)])
+    made.process_events([PeerMessages(2, [acknowledged(2, 2, 9)], 0)])
     assert made.core.status().last_index == 10
     packed = [bytes(entry[2]).count(b"data") for entry in made.core.entries(7, 10, 1 << 20)]
     assert packed == [1, 2, 1]
 
 
-def test_entries_are_filled_by_the_number_and_the_size_of_their_commands():
+def test_entries_are_limited_by_command_count_and_size():
     """Session ids contain the number of a command in its entry, so that number has a limit."""
     proposals = [
         Proposal(1, b"a", 2),
@@ -156,36 +163,36 @@ def test_entries_are_filled_by_the_number_and_the_size_of_their_commands():
         Proposal(4, b"d" * 9),
         Proposal(5, b"e", 9),
     ]
-    packed = pack(proposals, commands=4, size=5)
+    packed = pack_proposals(proposals, max_commands=4, max_bytes=5)
     assert packed == [(b"ab", [1, 2]), (b"c", [3]), (b"d" * 9, [4]), (b"e", [5])]
 
 
-def elect(made: RaftNode, sent: Sent) -> None:
+def elect(made: RaftNode, sent: RecordingEffects) -> None:
     """Make the node the leader of term 2."""
     while not any(message.type == PRE_VOTE for message, _ in sent.messages):
         made.tick()
-    made.take([answer(PRE_VOTE_RESPONSE, 2)])
+    made.process_events([build_response(PRE_VOTE_RESPONSE, 2)])
     elected(made, term=2, first=6)
 
 
 def elected(made: RaftNode, term: int, first: int) -> None:
     """Give the node the vote of node 2, and commit the first entry of its term."""
-    made.take([answer(VOTE_RESPONSE, term)])
-    made.take([PeerMessages(2, [acknowledged(2, term, first)], 0)])
+    made.process_events([build_response(VOTE_RESPONSE, term)])
+    made.process_events([PeerMessages(2, [acknowledged(2, term, first)], 0)])
     assert made.core.status().commit == first
 
 
 def test_no_proposal_waits_for_an_entry_that_another_leader_has_replaced():
     made, sent = replica(1, [1, 2, 3], [], entry_commands=2)
     elect(made, sent)
-    made.take([Proposal(number, b"data") for number in range(8)])
+    made.process_events([Proposal(number, b"data") for number in range(8)])
     assert made.core.status().last_index == 10
     # Node 2 leads, replaces the entries by one, and transfers the leadership back.
-    made.take([PeerMessages(2, [append(2, 3, after=(6, 2), commit=7)], 0)])
+    made.process_events([PeerMessages(2, [append(2, 3, after=(6, 2), commit=7)], 0)])
     assert made.core.status().last_index == 7
-    made.take([answer(TIMEOUT_NOW, 3)])
+    made.process_events([build_response(TIMEOUT_NOW, 3)])
     elected(made, term=4, first=8)
-    made.take([Proposal(8, b"data")])
+    made.process_events([Proposal(8, b"data")])
     assert made.core.status().last_index == 9
 
 
@@ -197,24 +204,24 @@ def append(sender: int, term: int, *, after: tuple[int, int], commit: int) -> by
     return bytes([*head, 0x3A, len(entry), *entry, 0x40, commit])
 
 
-def test_a_full_log_takes_the_append_that_truncates_uncommitted_entries():
+def test_full_log_accepts_append_that_truncates_uncommitted_entries():
     made, sent = replica(1, [1, 2, 3], [], never_committed(), memory_bytes=4096, segment_bytes=4096)
     long = made.log.size
-    made.take([PeerMessages(2, [append(2, 2, after=(5, 1), commit=5)], 0)])
+    made.process_events([PeerMessages(2, [append(2, 2, after=(5, 1), commit=5)], 0)])
     assert [answer.index for answer, _ in sent.messages if answer.type == APPEND_RESPONSE and not answer.reject] == [6]
     assert made.log.size < long / 2
 
 
-def test_a_log_too_long_with_what_the_store_has_yet_to_apply_takes_no_append():
+def test_full_log_with_unapplied_entries_drops_appends():
     made, sent = replica(1, [1, 2, 3], [], never_committed(), memory_bytes=4096)
     last = made.status.last_index
-    made.take([PeerMessages(2, [commits(2, 1, last)], 0)])
+    made.process_events([PeerMessages(2, [commits(2, 1, last)], 0)])
     assert made.core.status().commit == last
     sent.messages.clear()
-    made.take([PeerMessages(2, [append(2, 1, after=(last, 1), commit=last)], 0)])
+    made.process_events([PeerMessages(2, [append(2, 1, after=(last, 1), commit=last)], 0)])
     assert sent.messages == []
     sent.applied = last
-    made.take([PeerMessages(2, [append(2, 1, after=(last, 1), commit=last)], 0)])
+    made.process_events([PeerMessages(2, [append(2, 1, after=(last, 1), commit=last)], 0)])
     assert [answer.index for answer, _ in sent.messages if answer.type == APPEND_RESPONSE] == [last + 1]
 
 
@@ -229,7 +236,7 @@ def commits(sender: int, term: int, index: int) -> bytes:
     return bytes([0x08, HEARTBEAT, 0x10, 1, 0x18, sender, 0x20, term, 0x40, index])
 
 
-def test_a_checkpoint_of_a_moment_at_which_the_node_was_no_member_is_not_installed():
+def test_checkpoint_without_this_member_is_not_installed():
     leader = RaftCore(
         node_id=1, applied=5, hard_state=(1, 0, 5), voters=[1], learners=[], base=(5, 1), entries=[], election_tick=10,
         heartbeat_tick=1, max_size_per_msg=1 << 20, max_inflight_msgs=16,
@@ -249,5 +256,5 @@ def test_a_checkpoint_of_a_moment_at_which_the_node_was_no_member_is_not_install
 
     made, sent = replica(3, [], [])
     answers = []
-    made.install(Path("arrived"), message, index, answers.append)
+    made.install_checkpoint(Path("arrived"), message, index, answers.append)
     assert (answers, sent.discarded) == ([False], [Path("arrived")])

@@ -6,14 +6,14 @@ import pytest
 
 from nodes.raft.peers import PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
-from quiesce.addresses import internal_address
+from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
-from tests.unit.nodes.raft.cluster import InProcessCluster, Node, free_address
+from tests.unit.nodes.raft.cluster import InProcessCluster, InProcessNode, free_address
 
 pytestmark = pytest.mark.timeout(30)
 
 
-class Deaf:
+class StalledPeer:
     """Reads nothing of the first stream, and everything of those that follow."""
 
     def __init__(self) -> None:
@@ -24,17 +24,17 @@ class Deaf:
         self.streams += 1
         if self.streams == 1:
             await asyncio.Event().wait()
-        async for _ in call.requests(RaftBatch):
+        async for _ in call.read_requests(RaftBatch):
             self.heard.set()
 
 
-async def test_a_peer_that_took_nothing_for_long_is_reached_again(monkeypatch):
+async def test_link_reconnects_to_stalled_peer(monkeypatch):
     monkeypatch.setattr("nodes.raft.peers._WRITE_TIMEOUT_S", 0.3)
-    peer, lost = Deaf(), []
+    peer, lost = StalledPeer(), []
     address = free_address(2)
-    server = PeerServer(internal_address(address))
+    server = PeerServer(to_internal_address(address))
     await server.start()
-    server.serve({PeerHello.METHOD_SEND_MESSAGES: peer.receive_messages})
+    server.set_handlers({PeerHello.METHOD_SEND_MESSAGES: peer.receive_messages})
     sender = PeerLink(
         hello=PeerHello(cluster_id="c", from_node_id=1),
         peer_id=2,
@@ -42,7 +42,7 @@ async def test_a_peer_that_took_nothing_for_long_is_reached_again(monkeypatch):
         max_bytes=1 << 24,
         clock=lambda: 0.0,
         disk_full=False,
-        on_lost=lost.append,
+        on_unreachable=lost.append,
         on_refused=lambda _: None,
     )
     sender.start()
@@ -60,7 +60,7 @@ NOW_MS = 1_800_000_000_000
 THREE = (1, 2, 3)
 
 
-class Steady:
+class FakeMonotonicClock:
     def __init__(self) -> None:
         self.s = 5.0
 
@@ -69,81 +69,81 @@ class Steady:
 
 
 @pytest.fixture
-def steady() -> Steady:
-    return Steady()
+def steady() -> FakeMonotonicClock:
+    return FakeMonotonicClock()
 
 
 @pytest.fixture
-def clocks(steady: Steady) -> PeerClocks:
+def clocks(steady: FakeMonotonicClock) -> PeerClocks:
     return PeerClocks(steady)
 
 
 @pytest.mark.parametrize("own_ms", [NOW_MS + WEEK_MS, NOW_MS - WEEK_MS, NOW_MS])
-def test_a_wrong_clock_among_three_moves_nothing(clocks: PeerClocks, own_ms: int) -> None:
-    clocks.heard(2, NOW_MS)
-    clocks.heard(3, NOW_MS)
-    assert clocks.agreed_ms(THREE, 1, own_ms) == NOW_MS
+def test_own_wrong_clock_does_not_affect_quorum_time(clocks: PeerClocks, own_ms: int) -> None:
+    clocks.record_peer_time(2, NOW_MS)
+    clocks.record_peer_time(3, NOW_MS)
+    assert clocks.get_quorum_time_ms(THREE, 1, own_ms) == NOW_MS
 
 
-def test_another_nodes_wrong_clock_moves_nothing(clocks: PeerClocks) -> None:
-    clocks.heard(2, NOW_MS)
-    clocks.heard(3, NOW_MS + 1000 * WEEK_MS)
-    assert clocks.agreed_ms(THREE, 1, NOW_MS) == NOW_MS
+def test_wrong_peer_clock_does_not_affect_quorum_time(clocks: PeerClocks) -> None:
+    clocks.record_peer_time(2, NOW_MS)
+    clocks.record_peer_time(3, NOW_MS + 1000 * WEEK_MS)
+    assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == NOW_MS
 
 
-def test_of_two_the_earlier_counts(clocks: PeerClocks) -> None:
-    clocks.heard(2, NOW_MS)
-    assert clocks.agreed_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS
-    assert clocks.agreed_ms((1, 2), 1, NOW_MS - WEEK_MS) == NOW_MS - WEEK_MS
+def test_quorum_time_of_two_voters_is_the_earlier(clocks: PeerClocks) -> None:
+    clocks.record_peer_time(2, NOW_MS)
+    assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS
+    assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS - WEEK_MS) == NOW_MS - WEEK_MS
     # As where the third of three does not answer.
-    assert clocks.agreed_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS
+    assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS
 
 
-def test_one_alone_is_its_own_majority(clocks: PeerClocks) -> None:
-    assert clocks.agreed_ms([1], 1, NOW_MS) == NOW_MS
+def test_single_voter_uses_own_clock(clocks: PeerClocks) -> None:
+    assert clocks.get_quorum_time_ms([1], 1, NOW_MS) == NOW_MS
 
 
-def test_without_a_majority_nothing_is_known(clocks: PeerClocks) -> None:
-    assert clocks.agreed_ms(THREE, 1, NOW_MS) == 0
+def test_quorum_time_is_unknown_without_majority(clocks: PeerClocks) -> None:
+    assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0
     # One of an earlier version says nothing, a node that is no voter does not count.
-    clocks.heard(2, 0)
-    clocks.heard(4, NOW_MS)
-    assert clocks.agreed_ms(THREE, 1, NOW_MS) == 0
+    clocks.record_peer_time(2, 0)
+    clocks.record_peer_time(4, NOW_MS)
+    assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0
 
 
-def test_clocks_go_on_between_messages(clocks: PeerClocks, steady: Steady) -> None:
-    clocks.heard(2, NOW_MS)
+def test_peer_clocks_advance_between_messages(clocks: PeerClocks, steady: FakeMonotonicClock) -> None:
+    clocks.record_peer_time(2, NOW_MS)
     steady.s += 2.5
-    assert clocks.agreed_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS + 2_500
+    assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS + 2_500
     # Set back, or late on its way.
-    clocks.heard(2, NOW_MS - 10)
-    assert clocks.agreed_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS - 10
+    clocks.record_peer_time(2, NOW_MS - 10)
+    assert clocks.get_quorum_time_ms((1, 2), 1, NOW_MS + WEEK_MS) == NOW_MS - 10
 
 
-def test_a_cluster_that_was_off_for_a_week_moves_on_at_once(clocks: PeerClocks) -> None:
-    clocks.heard(2, NOW_MS + WEEK_MS)
-    clocks.heard(3, NOW_MS + WEEK_MS)
-    assert clocks.agreed_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS + WEEK_MS
+def test_quorum_time_catches_up_after_long_downtime(clocks: PeerClocks) -> None:
+    clocks.record_peer_time(2, NOW_MS + WEEK_MS)
+    clocks.record_peer_time(3, NOW_MS + WEEK_MS)
+    assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS + WEEK_MS) == NOW_MS + WEEK_MS
 
 
-class ClocksThatDiffer(InProcessCluster):
+class SkewedClockCluster(InProcessCluster):
     """The clock of node 1 is a week ahead. It does not matter which node leads."""
 
-    async def start(self, node_id: int) -> Node:
+    async def start(self, node_id: int) -> InProcessNode:
         mine = replace(self.options, clock=lambda: (NOW_MS + (WEEK_MS if node_id == 1 else 0)) / 1000)
-        node = Node(node_id, self.members, self.root, mine)
+        node = InProcessNode(node_id, self.members, self.root, mine)
         await node.start()
         self.nodes[node_id] = node
         return node
 
 
 @pytest.mark.timeout(60)
-async def test_whoever_leads_knows_the_time_of_the_majority(tmp_path: Path) -> None:
-    async with ClocksThatDiffer(tmp_path) as cluster:
+async def test_any_leader_knows_quorum_time(tmp_path: Path) -> None:
+    async with SkewedClockCluster(tmp_path) as cluster:
         for leader_id in THREE:
             leader = await cluster.leader()
             if leader.id != leader_id:
                 await leader.consensus.transfer_leadership(leader_id, timeout_s=10)
                 leader = await cluster.leader()
             # The others' clocks stand still here, and this process's monotonic one does not.
-            assert 0 <= leader.consensus.agreed_ms() - NOW_MS < 60_000
+            assert 0 <= leader.consensus.get_quorum_time_ms() - NOW_MS < 60_000

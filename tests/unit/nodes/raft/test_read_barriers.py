@@ -15,43 +15,43 @@ def barriers(retry_ticks: int = 4) -> ReadBarriers:
     return ReadBarriers(lambda: b"%d" % next(numbers), retry_ticks=retry_ticks)
 
 
-def test_a_reader_waits_for_its_answer_and_then_for_the_index():
+def test_reader_waits_for_read_index_and_then_for_apply():
     reads = barriers()
-    context = reads.begin("reader", 0)
-    assert reads.applied(100) == []
-    reads.answered(context, 7)
-    assert reads.applied(6) == []
-    assert reads.applied(7) == ["reader"]
-    assert reads.applied(7) == []
+    context = reads.begin_round("reader", 0)
+    assert reads.pop_ready_readers(100) == []
+    reads.record_read_index(context, 7)
+    assert reads.pop_ready_readers(6) == []
+    assert reads.pop_ready_readers(7) == ["reader"]
+    assert reads.pop_ready_readers(7) == []
 
 
-def test_an_answer_covers_earlier_rounds_and_no_later_ones():
+def test_response_covers_earlier_rounds_only():
     reads = barriers()
-    _, second, third = (reads.begin(reader, 0) for reader in ("first", "second", "third"))
-    reads.answered(second, 5)
-    assert reads.applied(5) == ["first", "second"]
-    reads.answered(third, 6)
-    assert reads.applied(6) == ["third"]
+    _, second, third = (reads.begin_round(reader, 0) for reader in ("first", "second", "third"))
+    reads.record_read_index(second, 5)
+    assert reads.pop_ready_readers(5) == ["first", "second"]
+    reads.record_read_index(third, 6)
+    assert reads.pop_ready_readers(6) == ["third"]
 
 
-def test_a_round_without_an_answer_is_requested_again():
+def test_round_without_response_is_retried():
     reads = barriers(retry_ticks=4)
-    context = reads.begin("reader", 0)
-    assert reads.overdue(3) == []
-    assert reads.overdue(4) == [context]
-    assert reads.overdue(7) == []
-    assert reads.overdue(8) == [context]
-    reads.answered(context, 9)
-    assert reads.overdue(20) == []
+    context = reads.begin_round("reader", 0)
+    assert reads.renew_overdue_rounds(3) == []
+    assert reads.renew_overdue_rounds(4) == [context]
+    assert reads.renew_overdue_rounds(7) == []
+    assert reads.renew_overdue_rounds(8) == [context]
+    reads.record_read_index(context, 9)
+    assert reads.renew_overdue_rounds(20) == []
 
 
-def test_an_unknown_answer_means_nothing():
+def test_unknown_response_is_ignored():
     reads = barriers()
-    reads.answered(b"?", 9)
-    assert reads.applied(9) == []
+    reads.record_read_index(b"?", 9)
+    assert reads.pop_ready_readers(9) == []
 
 
-class Posted:
+class BarrierRecorder:
     """Receives the barriers that a consensus begins, instead of its Raft thread."""
 
     def __init__(self, consensus: Consensus) -> None:
@@ -60,10 +60,10 @@ class Posted:
         consensus._post = self.begun.append
 
     def release(self, *numbers: int) -> None:
-        self.consensus._release([self.begun[number].reader for number in numbers], 7)
+        self.consensus._release_readers([self.begun[number].reader for number in numbers], 7)
 
     def read(self, timeout_s: float = 5) -> asyncio.Task[int]:
-        return asyncio.create_task(self.consensus.read_barrier(timeout_s=timeout_s))
+        return asyncio.create_task(self.consensus.await_read_barrier(timeout_s=timeout_s))
 
 
 @pytest.fixture
@@ -71,21 +71,21 @@ async def posted(tmp_path: Path):
     async with InProcessCluster(tmp_path, size=1) as cluster:
         consensus = cluster.nodes[1].consensus
         post = consensus._post
-        yield Posted(consensus)
+        yield BarrierRecorder(consensus)
         consensus._post = post
 
 
-async def turns(count: int = 5) -> None:
+async def yield_to_loop(count: int = 5) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_readers_of_one_turn_share_a_barrier_and_later_ones_never_join_it(posted: Posted):
+async def test_readers_of_one_loop_iteration_share_a_barrier(posted: BarrierRecorder):
     early = [posted.read() for _ in range(10)]
-    await turns()
+    await yield_to_loop()
     assert len(posted.begun) == 1
     late = [posted.read() for _ in range(10)]
-    await turns()
+    await yield_to_loop()
     posted.release(0)
     assert await asyncio.gather(*early) == [7] * 10
     assert not any(reader.done() for reader in late)
@@ -93,41 +93,41 @@ async def test_readers_of_one_turn_share_a_barrier_and_later_ones_never_join_it(
     await asyncio.gather(*late)
 
 
-async def test_two_barriers_at_most_are_under_way(posted: Posted):
+async def test_at_most_two_barriers_are_active(posted: BarrierRecorder):
     readers = []
     for _ in range(4):
         readers.append(posted.read())
-        await turns()
+        await yield_to_loop()
     assert len(posted.begun) == 2
     posted.release(1)
-    await turns()
+    await yield_to_loop()
     assert [reader.done() for reader in readers] == [False, True, False, False]
     assert len(posted.begun) == 3
     posted.release(0, 2)
     await asyncio.gather(*readers)
 
 
-async def test_a_reader_that_gives_up_leaves_the_others_alone(posted: Posted):
+async def test_cancelled_reader_does_not_affect_others(posted: BarrierRecorder):
     patient, cancelled = posted.read(), posted.read()
     with pytest.raises(DeadlineExceeded):
         await posted.read(timeout_s=0.01)
     cancelled.cancel()
-    await turns()
+    await yield_to_loop()
     posted.release(0)
     await patient
     assert cancelled.cancelled()
 
 
-async def test_if_all_readers_have_given_up_no_barrier_begins(posted: Posted):
+async def test_no_barrier_begins_if_all_readers_are_cancelled(posted: BarrierRecorder):
     first = [posted.read()]
-    await turns()
+    await yield_to_loop()
     first.append(posted.read())
-    await turns()
+    await yield_to_loop()
     waiting = posted.read()
-    await turns()
+    await yield_to_loop()
     waiting.cancel()
-    await turns()
+    await yield_to_loop()
     posted.release(0, 1)
     await asyncio.gather(*first)
-    await turns()
+    await yield_to_loop()
     assert len(posted.begun) == 2

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 import structlog
 
-from nodes.raft.applier import CheckpointMade
-from nodes.raft.checkpoint_receiver import CheckpointReceiver, Incoming
-from nodes.raft.checkpoint_sender import list_files, read_chunks, same_files, total_bytes
+from nodes.raft.applier import CheckpointMetadata
+from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea
+from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
 from quiesce.errors import DiskFailed, DiskFull, DiskOutOfSpace, InvalidRequest, NotLeader, Overloaded
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
-from tests.unit.nodes.raft.cluster import Dictionary, InProcessCluster, command
+from tests.unit.nodes.raft.cluster import DictStateMachine, InProcessCluster, command
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(90)
@@ -38,7 +38,7 @@ OPTIONS = {
 }
 
 
-class Tables(Dictionary):
+class TableStateMachine(DictStateMachine):
     """A dictionary with tables that never change, as a store has; their checkpoints are links."""
 
     def __init__(self, directory: Path) -> None:
@@ -52,19 +52,19 @@ class Tables(Dictionary):
     def tables(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in (self.directory / "tables").iterdir()}
 
-    def checkpoint(self, directory: Path) -> CheckpointMade:
-        made = super().checkpoint(directory)
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
+        made = super().create_checkpoint(directory)
         for path in (self.directory / "tables").iterdir():
             os.link(path, directory / path.name)
         return made
 
-    def install(self, directory: Path) -> None:
-        super().install(directory)
+    def install_checkpoint(self, directory: Path) -> None:
+        super().install_checkpoint(directory)
         for path in directory.glob("*.sst"):
             path.rename(self.directory / "tables" / path.name)
 
 
-class Logged:
+class LogCapture:
     """The log events about checkpoints."""
 
     def __init__(self) -> None:
@@ -79,8 +79,8 @@ class Logged:
 
 
 @pytest.fixture
-def logged() -> Iterator[Logged]:
-    found = Logged()
+def logged() -> Iterator[LogCapture]:
+    found = LogCapture()
     before = structlog.get_config()
     # The tests wait for log events, so all levels are logged.
     structlog.configure(processors=[found], wrapper_class=structlog.make_filtering_bound_logger(0))
@@ -89,7 +89,7 @@ def logged() -> Iterator[Logged]:
 
 
 @contextlib.asynccontextmanager
-async def written_to(cluster: InProcessCluster, pause_s: float, padding: int) -> AsyncIterator[list[int]]:
+async def write_continuously(cluster: InProcessCluster, pause_s: float, padding: int) -> AsyncIterator[list[int]]:
     """Write all the time; any failure fails the test. The list is of the sizes that the leader's log has had."""
     sizes: list[int] = []
     ended = asyncio.Event()
@@ -98,7 +98,7 @@ async def written_to(cluster: InProcessCluster, pause_s: float, padding: int) ->
     async def write() -> None:
         while not ended.is_set():
             await cluster.nodes[leader.id].consensus.propose(command(f"k{len(sizes) % 20}", padding), timeout_s=20)
-            sizes.append(leader.consensus.status().log_bytes)
+            sizes.append(leader.consensus.get_status().log_bytes)
             await asyncio.sleep(pause_s)
 
     task = asyncio.create_task(write())
@@ -107,33 +107,33 @@ async def written_to(cluster: InProcessCluster, pause_s: float, padding: int) ->
     await task
 
 
-async def filled(cluster: InProcessCluster) -> int:
+async def fill_and_compact_leader(cluster: InProcessCluster) -> int:
     """Fill the leader and have it forget the begin of its log; return its id."""
     leader = await cluster.leader()
     leader.state.fill()
-    while leader.consensus.status().first_index < 40:
+    while leader.consensus.get_status().first_index < 40:
         await cluster.write("k0", padding=500)
     return leader.id
 
 
-def whole(cluster: InProcessCluster, node: int) -> int:
+def count_complete_tables(cluster: InProcessCluster, node: int) -> int:
     return len(list((cluster.root / str(node) / "raft" / "incoming").glob("*/*.sst")))
 
 
-async def test_a_transfer_goes_on_after_the_receivers_restart_and_after_a_cut(tmp_path, logged):
-    async with InProcessCluster(tmp_path, state=Tables, late=[LATE], **OPTIONS) as cluster:
-        leader = await filled(cluster)
-        async with written_to(cluster, 0.01, 100):
+async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, logged):
+    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **OPTIONS) as cluster:
+        leader = await fill_and_compact_leader(cluster)
+        async with write_continuously(cluster, 0.01, 100):
             await cluster.start(LATE)
-            await until(lambda: whole(cluster, LATE) >= 4)
+            await until(lambda: count_complete_tables(cluster, LATE) >= 4)
             await cluster.stop(LATE)
             node = await cluster.start(LATE)
-            await until(lambda: whole(cluster, LATE) >= 8)
+            await until(lambda: count_complete_tables(cluster, LATE) >= 8)
             receiving = node.consensus._service.checkpoints._receiving
             assert receiving is not None
             receiving.cancel()
             await until(lambda: logged.of("checkpoint sent"))
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert node.state.tables() == cluster.nodes[leader].state.tables()
         assert node.state.values == cluster.nodes[leader].state.values
         assert len(logged.of("checkpoint made")) == 1
@@ -146,54 +146,54 @@ async def test_a_transfer_goes_on_after_the_receivers_restart_and_after_a_cut(tm
         await until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
 
 
-class Overtaken:
+class StallingThrottle:
     """A rate at which two transfers in a row are overtaken by the log, each after five tables more."""
 
-    def __init__(self, logged: Logged) -> None:
+    def __init__(self, logged: LogCapture) -> None:
         self.logged = logged
         self.left = 0
         self.rounds = 0
 
-    def delay_s(self, size: int) -> float:
+    def reserve_bytes(self, size_bytes: int) -> float:
         rounds = len(self.logged.of("checkpoint superseded")) + 1
         if rounds > self.rounds:
             self.rounds, self.left = rounds, 5 * TABLE
-        self.left -= size
+        self.left -= size_bytes
         return 0.0 if self.left > 0 or rounds > 2 else 60.0
 
 
-async def test_a_store_that_the_log_leaves_behind_gets_there_while_the_writes_go_on(tmp_path, logged):
+async def test_follower_catches_up_during_writes_despite_superseded_checkpoints(tmp_path, logged):
     options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB}
-    async with InProcessCluster(tmp_path, state=Tables, late=[LATE], **options) as cluster:
-        leader = await filled(cluster)
-        cluster.nodes[leader].consensus._checkpoints._rate = Overtaken(logged)
-        async with written_to(cluster, 0.002, 3000) as sizes:
+    async with InProcessCluster(tmp_path, state=TableStateMachine, late=[LATE], **options) as cluster:
+        leader = await fill_and_compact_leader(cluster)
+        cluster.nodes[leader].consensus._checkpoints._throttle = StallingThrottle(logged)
+        async with write_continuously(cluster, 0.002, 3000) as sizes:
             node = await cluster.start(LATE)
             await until(lambda: logged.of("checkpoint sent"))
             await until(lambda: node.state.applied[0] + 50 > cluster.nodes[leader].state.applied[0])
             assert max(sizes) < options["memory_bytes"]
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert node.state.tables() == cluster.nodes[leader].state.tables()
         # It went on each time with the tables that it had.
         offers = logged.of("checkpoint offered")
         assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 9), strict=False)] == [True] * 3
 
 
-async def test_a_log_stays_small_while_a_follower_is_away_for_ever(tmp_path):
+async def test_log_stays_small_while_follower_is_down(tmp_path):
     async with InProcessCluster(tmp_path, late=[LATE], **OPTIONS) as cluster:
         leader = await cluster.leader()
         sizes = []
         for number in range(400):
             await cluster.write(f"k{number % 20}", padding=500)
-            sizes.append(leader.consensus.status().log_bytes)
+            sizes.append(leader.consensus.get_status().log_bytes)
         assert sum(sizes) / len(sizes) > OPTIONS["keep_bytes"]
         assert max(sizes) < OPTIONS["compact_bytes"] + 4 * OPTIONS["segment_bytes"]
 
 
-async def test_a_log_is_held_for_a_follower_that_is_slow_and_no_longer_than_the_bound(tmp_path):
+async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
     options = {**OPTIONS, "hold_bytes": 48 * KIB, "memory_bytes": 96 * KIB}
-    async with InProcessCluster(tmp_path, state=Tables, **options) as cluster:
-        await cluster.settled()
+    async with InProcessCluster(tmp_path, state=TableStateMachine, **options) as cluster:
+        await cluster.wait_until_settled()
         leader = await cluster.leader()
         slow = next(node for node in cluster.nodes.values() if node is not leader)
         released = threading.Event()
@@ -201,21 +201,21 @@ async def test_a_log_is_held_for_a_follower_that_is_slow_and_no_longer_than_the_
         sizes, behind = [], []
         for number in range(400):
             await leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=20)
-            sizes.append(leader.consensus.status().log_bytes)
-            behind.append(slow.consensus.status().log_bytes)
+            sizes.append(leader.consensus.get_status().log_bytes)
+            behind.append(slow.consensus.get_status().log_bytes)
         # The slow one takes no more than it may, and the leader keeps no more for it than it may.
         assert 80 * KIB < max(behind) < options["memory_bytes"] + 8 * KIB
         assert 40 * KIB < max(sizes) < options["hold_bytes"] + 4 * options["segment_bytes"]
         released.set()
-        await cluster.settled()
+        await cluster.wait_until_settled()
         assert slow.state.values == leader.state.values
 
 
-async def test_a_leader_whose_store_stands_still_takes_no_more_than_its_log_may_hold(tmp_path):
+async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
     # On a busy machine a follower may need a checkpoint, and the log is kept as long as that.
     options = {**OPTIONS, "memory_bytes": 96 * KIB, "apply_bytes": 8 * KIB, "checkpoint_keep_s": 3.0}
-    async with InProcessCluster(tmp_path, state=Tables, **options) as cluster:
-        await cluster.settled()
+    async with InProcessCluster(tmp_path, state=TableStateMachine, **options) as cluster:
+        await cluster.wait_until_settled()
         leader = await cluster.leader()
         released = threading.Event()
         leader.state.gate = released.wait
@@ -224,7 +224,7 @@ async def test_a_leader_whose_store_stands_still_takes_no_more_than_its_log_may_
             propose = leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=30)
             tasks.append(asyncio.create_task(propose))
             await asyncio.sleep(0.001)
-            sizes.append(leader.consensus.status().log_bytes)
+            sizes.append(leader.consensus.get_status().log_bytes)
         # Proposals that already wait at the limit are still appended.
         assert options["memory_bytes"] - 8 * KIB < max(sizes) < options["memory_bytes"] + 64 * KIB
         released.set()
@@ -233,10 +233,10 @@ async def test_a_leader_whose_store_stands_still_takes_no_more_than_its_log_may_
         assert Overloaded in {type(outcome) for outcome in refused}
         # Then the log shrinks again without further help.
         await until(
-            lambda: leader.consensus.status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]
+            lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]
         )
         await cluster.write("k0")
-        await cluster.settled()
+        await cluster.wait_until_settled()
 
 
 ID = "a" * 32
@@ -247,7 +247,7 @@ def snapshot_message(sender: int) -> bytes:
     return b"\x08\x07\x18" + bytes([sender]) + b"\x20\x01\x4a\x0c\x12\x0a\x0a\x04\x0a\x02\x01\x02\x10\x09\x18\x01"
 
 
-class Sender:
+class FakeSender:
     """The leader's side of a transfer. It sends chunks only when the test calls `send`."""
 
     def __init__(self, directory: Path, node_id: int = 2) -> None:
@@ -256,13 +256,13 @@ class Sender:
         self.queue: asyncio.Queue[StateChunk] = asyncio.Queue()
 
     def offer(self) -> StateOffer:
-        return StateOffer(checkpoint_id=ID, total_bytes=total_bytes(self.directory))
+        return StateOffer(checkpoint_id=ID, total_bytes=sum_file_sizes(self.directory))
 
     def send(self, there: ReceivedState, maximum: int = 1000) -> None:
-        size = total_bytes(self.directory)
+        size = sum_file_sizes(self.directory)
         header = StateChunk.Header(message=snapshot_message(self.node_id), checkpoint_id=ID, total_bytes=size)
         self.queue.put_nowait(StateChunk(header=header))
-        for number, chunk in enumerate(read_chunks(self.directory, 1000, there)):
+        for number, chunk in enumerate(read_missing_chunks(self.directory, 1000, there)):
             if number < maximum:
                 self.queue.put_nowait(chunk)
 
@@ -271,12 +271,12 @@ class Sender:
             yield await self.queue.get()
 
 
-class World:
+class ReceiverHarness:
     def __init__(self, root: Path, **options: object) -> None:
         self.root = root
         self.leader = 2
         self.installed: list[Path] = []
-        self.taken: asyncio.Future[bool] | None = None
+        self.install_result: asyncio.Future[bool] | None = None
         (root / "raft").mkdir()
         (root / "source").mkdir()
         for number in range(5):
@@ -298,59 +298,59 @@ class World:
     async def install(self, directory: Path, message: bytes, index: int) -> bool:
         self.installed.append(directory)
         assert {path.read_bytes() for _, path in list_files(directory)} == {bytes([n]) * 2500 for n in range(5)}
-        return True if self.taken is None else await self.taken
+        return True if self.install_result is None else await self.install_result
 
-    def sender(self, node_id: int = 2) -> Sender:
-        return Sender(self.root / "source", node_id)
+    def sender(self, node_id: int = 2) -> FakeSender:
+        return FakeSender(self.root / "source", node_id)
 
-    def receive(self, sender: Sender) -> asyncio.Task[None]:
+    def receive(self, sender: FakeSender) -> asyncio.Task[None]:
         return asyncio.create_task(self.receiver.receive(sender.node_id, sender.chunks()))
 
-    async def offered(self, sender: Sender) -> ReceivedState:
-        return await self.receiver.progress(sender.node_id, sender.offer())
+    async def send_offer(self, sender: FakeSender) -> ReceivedState:
+        return await self.receiver.accept_offer(sender.node_id, sender.offer())
 
-    def there(self) -> int:
+    def count_received_bytes(self) -> int:
         while True:
             try:
-                return total_bytes(self.root / "raft" / "incoming")
+                return sum_file_sizes(self.root / "raft" / "incoming")
             except FileNotFoundError:
                 # It is being removed at this moment.
                 continue
 
-    async def has(self, size: int) -> None:
-        await until(lambda: self.there() >= size)
+    async def wait_for_bytes(self, size: int) -> None:
+        await until(lambda: self.count_received_bytes() >= size)
 
 
-async def test_what_arrived_whole_is_installed_and_nothing_is_left(tmp_path):
-    world = World(tmp_path)
+async def test_complete_checkpoint_is_installed_and_cleaned_up(tmp_path):
+    world = ReceiverHarness(tmp_path)
     sender = world.sender()
-    sender.send(await world.offered(sender))
+    sender.send(await world.send_offer(sender))
     await world.receive(sender)
     assert [path.name for path in world.installed] == [ID]
-    assert world.there() == 0
+    assert world.count_received_bytes() == 0
 
 
-async def test_a_node_that_does_not_lead_is_refused(tmp_path):
-    world = World(tmp_path)
+async def test_transfer_from_non_leader_is_refused(tmp_path):
+    world = ReceiverHarness(tmp_path)
     sender = world.sender(3)
     with pytest.raises(NotLeader):
-        await world.offered(sender)
+        await world.send_offer(sender)
     sender.send(ReceivedState())
     with pytest.raises(NotLeader):
         await world.receive(sender)
-    assert world.there() == 0
+    assert world.count_received_bytes() == 0
     # If no leader is known, any sender is accepted as the leader.
     world.leader = 0
-    await world.offered(sender)
+    await world.send_offer(sender)
 
 
-async def test_the_leaders_next_attempt_takes_the_place_of_one_that_hangs(tmp_path):
-    world = World(tmp_path)
+async def test_leader_retry_preempts_hanging_transfer(tmp_path):
+    world = ReceiverHarness(tmp_path)
     first, second = world.sender(), world.sender()
-    first.send(await world.offered(first), maximum=7)
+    first.send(await world.send_offer(first), maximum=7)
     hanging = world.receive(first)
-    await world.has(5500)
-    there = await world.offered(second)
+    await world.wait_for_bytes(5500)
+    there = await world.send_offer(second)
     with pytest.raises(Overloaded):
         await hanging
     assert (list(there.files), there.file_name, there.offset) == (["0.sst", "1.sst"], "2.sst", 1000)
@@ -359,42 +359,42 @@ async def test_the_leaders_next_attempt_takes_the_place_of_one_that_hangs(tmp_pa
     assert len(world.installed) == 1
 
 
-async def test_a_leader_takes_the_place_of_the_one_before(tmp_path):
-    world = World(tmp_path)
+async def test_new_leader_preempts_transfer_of_old_leader(tmp_path):
+    world = ReceiverHarness(tmp_path)
     old, new = world.sender(2), world.sender(3)
-    old.send(await world.offered(old), maximum=7)
+    old.send(await world.send_offer(old), maximum=7)
     hanging = world.receive(old)
-    await world.has(5500)
+    await world.wait_for_bytes(5500)
     world.leader = 3
-    new.send(await world.offered(new))
+    new.send(await world.send_offer(new))
     await world.receive(new)
     with pytest.raises(Overloaded):
         await hanging
     with pytest.raises(NotLeader):
-        await world.offered(old)
+        await world.send_offer(old)
 
 
-async def test_a_sender_that_stalls_is_not_waited_for_and_what_arrived_stays(tmp_path):
-    world = World(tmp_path, checkpoint_stall_s=0.1)
+async def test_stalled_sender_times_out_and_received_data_stays(tmp_path):
+    world = ReceiverHarness(tmp_path, checkpoint_stall_s=0.1)
     sender = world.sender()
-    sender.send(await world.offered(sender), maximum=4)
+    sender.send(await world.send_offer(sender), maximum=4)
     with pytest.raises(InvalidRequest, match="too early"):
         await world.receive(sender)
-    assert world.there() == 3500
+    assert world.count_received_bytes() == 3500
 
 
-async def test_a_checkpoint_leaves_the_disk_its_reserve(tmp_path):
-    world = World(tmp_path, reserve_bytes=1 << 60)
+async def test_checkpoint_respects_disk_reserve(tmp_path):
+    world = ReceiverHarness(tmp_path, reserve_bytes=1 << 60)
     sender = world.sender()
     with pytest.raises(DiskFull) as caught:
-        await world.offered(sender)
+        await world.send_offer(sender)
     assert caught.value.fields["reserve"] == str((1 << 60) + 12_500)
     world.options = ConsensusOptions()
     world.receiver = world.start()
-    await world.offered(sender)
+    await world.send_offer(sender)
 
 
-class Dying(Disk):
+class FaultyDisk(Disk):
     error: type[DiskFailed] | None = None
 
     def write(self, descriptor: int, data: bytes, path: Path) -> None:
@@ -405,55 +405,55 @@ class Dying(Disk):
 
 @pytest.mark.parametrize("error", [DiskOutOfSpace, DiskFailed])
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
-    disk, fatal = Dying(), []
-    world = World(tmp_path, disk=disk, on_fatal=fatal.append)
+    disk, fatal = FaultyDisk(), []
+    world = ReceiverHarness(tmp_path, disk=disk, on_fatal=fatal.append)
     sender = world.sender()
-    sender.send(await world.offered(sender), maximum=4)
+    sender.send(await world.send_offer(sender), maximum=4)
     receiving = world.receive(sender)
-    await world.has(3500)
+    await world.wait_for_bytes(3500)
     disk.error = error
     sender.queue.put_nowait(StateChunk(file_name="1.sst", offset=1000, data=b"x"))
     with pytest.raises(error):
         await receiving
-    assert world.there() == 0
+    assert world.count_received_bytes() == 0
     assert [type(one) for one in fatal] == ([DiskFailed] if error is DiskFailed else [])
     disk.error = None
     again = world.sender()
-    again.send(await world.offered(again))
+    again.send(await world.send_offer(again))
     await world.receive(again)
     assert len(world.installed) == 1
 
 
-async def test_an_installation_goes_on_although_its_caller_has_gone(tmp_path):
-    world = World(tmp_path)
-    world.taken = asyncio.get_running_loop().create_future()
+async def test_installation_continues_after_caller_is_cancelled(tmp_path):
+    world = ReceiverHarness(tmp_path)
+    world.install_result = asyncio.get_running_loop().create_future()
     sender = world.sender()
-    sender.send(await world.offered(sender))
+    sender.send(await world.send_offer(sender))
     receiving = world.receive(sender)
     await until(lambda: world.installed)
     receiving.cancel()
     await asyncio.wait([receiving])
     with pytest.raises(Overloaded):
-        await world.offered(sender)
-    assert world.there() == 12_500
-    world.taken.set_result(True)
+        await world.send_offer(sender)
+    assert world.count_received_bytes() == 12_500
+    world.install_result.set_result(True)
     await until(lambda: world.receiver._installing is None)
-    assert world.there() == 0
-    await world.offered(sender)
+    assert world.count_received_bytes() == 0
+    await world.send_offer(sender)
     assert len(world.installed) == 1
 
 
-async def test_what_nobody_comes_for_is_removed_and_a_restart_keeps_it_till_then(tmp_path):
-    world = World(tmp_path, checkpoint_stall_s=0.05)
+async def test_abandoned_files_survive_restart_until_expiry(tmp_path):
+    world = ReceiverHarness(tmp_path, checkpoint_stall_s=0.05)
     sender = world.sender()
-    sender.send(await world.offered(sender), maximum=4)
+    sender.send(await world.send_offer(sender), maximum=4)
     with pytest.raises(InvalidRequest):
         await world.receive(sender)
     await world.receiver.stop()
     world.options = ConsensusOptions(checkpoint_keep_s=0.05)
-    assert world.there() == 3500
+    assert world.count_received_bytes() == 3500
     world.start()
-    await until(lambda: not world.there())
+    await until(lambda: not world.count_received_bytes())
 
 
 ONE, TWO, THREE = ("1" * 32, "2" * 32, "3" * 32)
@@ -461,7 +461,7 @@ CHUNK = 1000
 FILES = {"000007.sst": 4500, "000009.sst": 3000, "CURRENT": 16, "deep/empty": 0, "deep/full": 2001}
 
 
-class PowerLoss(Disk):
+class PowerLossDisk(Disk):
     """A disk that loses data without a sync: the file keeps its length, and the bytes are zeros."""
 
     def __init__(self) -> None:
@@ -484,7 +484,7 @@ class PowerLoss(Disk):
                 file.write(bytes(size - kept))
 
 
-class Failing(Disk):
+class FailingSyncDisk(Disk):
     def sync(self, descriptor: int, path: Path) -> None:
         raise DiskFailed(operation="fdatasync", path=path, detail="Input/output error")
 
@@ -499,29 +499,31 @@ def source(tmp_path: Path) -> Path:
     return tmp_path / "source"
 
 
-def nothing(size: int) -> None:
+def ignore_free_space(size: int) -> None:
     pass
 
 
-def receiver(tmp_path: Path, disk: Disk | None = None) -> Incoming:
-    return Incoming(tmp_path / "incoming", disk or Disk(), nothing)
+def receiver(tmp_path: Path, disk: Disk | None = None) -> CheckpointStagingArea:
+    return CheckpointStagingArea(tmp_path / "incoming", disk or Disk(), ignore_free_space)
 
 
 def offer(source: Path, checkpoint_id: str = ONE, earlier: dict[str, list[str]] | None = None) -> StateOffer:
     known = [StateOffer.Earlier(checkpoint_id=one, same_files=names) for one, names in (earlier or {}).items()]
-    return StateOffer(checkpoint_id=checkpoint_id, total_bytes=total_bytes(source), earlier=known)
+    return StateOffer(checkpoint_id=checkpoint_id, total_bytes=sum_file_sizes(source), earlier=known)
 
 
 def content(directory: Path) -> dict[str, bytes]:
     return {name: path.read_bytes() for name, path in list_files(directory)}
 
 
-def send(incoming: Incoming, source: Path, *, maximum: int | None = None, checkpoint_id: str = ONE) -> tuple[int, bool]:
+def send(
+    incoming: CheckpointStagingArea, source: Path, *, maximum: int | None = None, checkpoint_id: str = ONE
+) -> tuple[int, bool]:
     """Send up to `most` chunks of what is not there, as after a restart of both; return (bytes sent, complete)."""
-    there = incoming.offer(offer(source, checkpoint_id))
-    writer = incoming.writer(checkpoint_id, total_bytes(source))
+    there = incoming.prepare_for_offer(offer(source, checkpoint_id))
+    writer = incoming.open_writer(checkpoint_id, sum_file_sizes(source))
     sent = 0
-    for number, chunk in enumerate(read_chunks(source, CHUNK, there)):
+    for number, chunk in enumerate(read_missing_chunks(source, CHUNK, there)):
         if number == maximum:
             break
         writer.write(StateChunk.FromString(chunk.SerializeToString()))
@@ -530,23 +532,23 @@ def send(incoming: Incoming, source: Path, *, maximum: int | None = None, checkp
     return sent, writer.complete
 
 
-def test_a_checkpoint_goes_on_wherever_it_was_cut_off(tmp_path, source):
-    chunks = len(list(read_chunks(source, CHUNK, ReceivedState())))
+def test_transfer_resumes_from_any_chunk(tmp_path, source):
+    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState())))
     for cut in range(chunks):
         incoming = receiver(tmp_path)
         before, complete = send(incoming, source, maximum=cut)
         assert not complete
         after, complete = send(receiver(tmp_path), source)
         assert complete
-        assert before + after == total_bytes(source)
+        assert before + after == sum_file_sizes(source)
         assert content(tmp_path / "incoming" / ONE) == content(source)
         incoming.clear()
 
 
 def test_a_checkpoint_survives_the_loss_of_power_at_any_chunk(tmp_path, source):
-    chunks = len(list(read_chunks(source, CHUNK, ReceivedState())))
+    chunks = len(list(read_missing_chunks(source, CHUNK, ReceivedState())))
     for cut in range(chunks):
-        disk = PowerLoss()
+        disk = PowerLossDisk()
         send(receiver(tmp_path, disk), source, maximum=cut)
         disk.lose(tmp_path / "incoming")
         complete = False
@@ -559,7 +561,7 @@ def test_a_checkpoint_survives_the_loss_of_power_at_any_chunk(tmp_path, source):
         receiver(tmp_path).clear()
 
 
-def test_a_damaged_file_begins_anew_and_no_other_does(tmp_path, source):
+def test_only_damaged_file_is_resent(tmp_path, source):
     send(receiver(tmp_path), source, maximum=7)
     part = tmp_path / "incoming" / ONE / "000009.sst.part"
     assert part.stat().st_size == 2000
@@ -568,84 +570,84 @@ def test_a_damaged_file_begins_anew_and_no_other_does(tmp_path, source):
         send(receiver(tmp_path), source)
     sent, complete = send(receiver(tmp_path), source)
     assert complete
-    assert sent == total_bytes(source) - 4500
+    assert sent == sum_file_sizes(source) - 4500
     assert content(tmp_path / "incoming" / ONE) == content(source)
 
 
-def test_what_is_there_of_another_checkpoint_is_removed(tmp_path, source):
+def test_files_of_another_checkpoint_are_removed(tmp_path, source):
     send(receiver(tmp_path), source, maximum=7)
-    there = receiver(tmp_path).offer(offer(source, TWO))
+    there = receiver(tmp_path).prepare_for_offer(offer(source, TWO))
     assert (list(there.files), there.file_name) == ([], "")
     assert not list((tmp_path / "incoming").iterdir())
 
 
-def test_tables_that_the_next_checkpoint_has_too_are_not_sent_again(tmp_path, source):
+def test_shared_tables_are_not_resent(tmp_path, source):
     following = tmp_path / "following"
     following.mkdir()
     for name in ("000007.sst", "000009.sst"):
         os.link(source / name, following / name)
     (following / "CURRENT").write_bytes(b"another")
     (following / "000011.sst").write_bytes(b"new")
-    same = same_files(following, source)
+    same = find_shared_files(following, source)
     assert same == {"000007.sst", "000009.sst"}
 
     send(receiver(tmp_path), source, maximum=7)
     known = offer(following, THREE, {TWO: ["000007.sst"], ONE: sorted(same)})
-    there = receiver(tmp_path).offer(known)
+    there = receiver(tmp_path).prepare_for_offer(known)
     assert (list(there.files), there.file_name, there.offset) == (["000007.sst"], "000009.sst", 2000)
     sent, complete = send(receiver(tmp_path), following, checkpoint_id=THREE)
     assert complete
-    assert sent == total_bytes(following) - 4500 - 2000
+    assert sent == sum_file_sizes(following) - 4500 - 2000
     assert content(tmp_path / "incoming" / THREE) == content(following)
     assert [entry.name for entry in (tmp_path / "incoming").iterdir()] == [THREE]
 
 
-def test_a_file_that_the_next_checkpoint_has_otherwise_is_sent_again(tmp_path, source):
+def test_changed_file_is_resent(tmp_path, source):
     send(receiver(tmp_path), source, maximum=9)
     assert (tmp_path / "incoming" / ONE / "CURRENT").exists()
-    there = receiver(tmp_path).offer(offer(source, TWO, {ONE: ["000007.sst"]}))
+    there = receiver(tmp_path).prepare_for_offer(offer(source, TWO, {ONE: ["000007.sst"]}))
     assert (list(there.files), there.file_name) == (["000007.sst"], "")
 
 
-def test_a_table_that_was_written_anew_under_its_old_name_is_not_the_same(tmp_path, source):
+def test_rewritten_table_with_same_name_is_not_shared(tmp_path, source):
     following = tmp_path / "following"
     following.mkdir()
     (following / "000007.sst").write_bytes((source / "000007.sst").read_bytes())
-    assert same_files(following, source) == frozenset()
+    assert find_shared_files(following, source) == frozenset()
 
 
 @pytest.mark.parametrize("name", ["", "/etc/passwd", "../1", "deep/../../x", "x.part"])
-def test_a_file_lies_in_its_checkpoint(tmp_path, name):
-    writer = receiver(tmp_path).writer(ONE, 1)
+def test_file_name_cannot_escape_checkpoint(tmp_path, name):
+    writer = receiver(tmp_path).open_writer(ONE, 1)
     with pytest.raises(InvalidRequest):
         writer.write(StateChunk(file_name=name, data=b"x"))
 
 
 @pytest.mark.parametrize("checkpoint_id", ["", ".", "../" + "1" * 29, "g" * 32, "1" * 31])
-def test_an_id_that_is_none_is_refused(tmp_path, source, checkpoint_id):
+def test_malformed_checkpoint_id_is_refused(tmp_path, source, checkpoint_id):
     with pytest.raises(InvalidRequest):
-        receiver(tmp_path).offer(offer(source, checkpoint_id))
+        receiver(tmp_path).prepare_for_offer(offer(source, checkpoint_id))
     with pytest.raises(InvalidRequest):
-        receiver(tmp_path).writer(checkpoint_id, 1)
+        receiver(tmp_path).open_writer(checkpoint_id, 1)
 
 
-def test_chunks_that_do_not_follow_are_refused_and_what_came_before_stays(tmp_path, source):
+def test_out_of_order_chunks_are_refused_and_earlier_data_stays(tmp_path, source):
     send(receiver(tmp_path), source, maximum=2)
-    writer = receiver(tmp_path).writer(ONE, total_bytes(source))
+    writer = receiver(tmp_path).open_writer(ONE, sum_file_sizes(source))
     with pytest.raises(InvalidRequest, match="out of order"):
         writer.write(StateChunk(file_name="000007.sst", offset=3000, data=b"x"))
     with pytest.raises(InvalidRequest, match="of a checkpoint of"):
-        receiver(tmp_path).writer(ONE, total_bytes(source)).write(StateChunk(last=True))
-    assert receiver(tmp_path).offer(offer(source)).offset == 2000
+        receiver(tmp_path).open_writer(ONE, sum_file_sizes(source)).write(StateChunk(last=True))
+    assert receiver(tmp_path).prepare_for_offer(offer(source)).offset == 2000
 
 
-def test_a_file_that_was_not_synced_never_bears_its_name(tmp_path, source):
+def test_unsynced_file_never_gets_final_name(tmp_path, source):
     with pytest.raises(DiskFailed):
-        send(receiver(tmp_path, Failing()), source)
+        send(receiver(tmp_path, FailingSyncDisk()), source)
     assert [name for name, _ in list_files(tmp_path / "incoming")] == [f"{ONE}/000007.sst.part"]
 
 
-def test_room_is_asked_for_what_is_still_to_come(tmp_path, source):
+def test_free_space_check_covers_only_missing_bytes(tmp_path, source):
     asked: list[int] = []
 
     def room(size: int) -> None:
@@ -653,10 +655,10 @@ def test_room_is_asked_for_what_is_still_to_come(tmp_path, source):
         if size > 5000:
             raise DiskFull(node_id=1, path="p", free=1, reserve=2)
 
-    incoming = Incoming(tmp_path / "incoming", Disk(), room)
+    incoming = CheckpointStagingArea(tmp_path / "incoming", Disk(), room)
     with pytest.raises(DiskFull):
-        incoming.offer(offer(source))
-    assert asked == [total_bytes(source)]
+        incoming.prepare_for_offer(offer(source))
+    assert asked == [sum_file_sizes(source)]
     send(receiver(tmp_path), source, maximum=7)
-    incoming.offer(offer(source))
-    assert asked[1] == total_bytes(source) - 6500
+    incoming.prepare_for_offer(offer(source))
+    assert asked[1] == sum_file_sizes(source) - 6500

@@ -15,25 +15,34 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.raft import transport
-from nodes.raft.transport import MAGIC, FrameKind, FrameReader, IncomingCall, PeerServer, ask, calling, frame
-from quiesce import certificates
-from quiesce.addresses import internal_address
-from quiesce.certificates import create_authority, issue
+from nodes.raft.transport import (
+    MAGIC,
+    FrameKind,
+    FrameReader,
+    IncomingCall,
+    PeerServer,
+    call_peer,
+    encode_frame,
+    open_peer_call,
+)
+from quiesce.addresses import to_internal_address
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidRequest, QuiesceError, Unavailable
 from quiesce.rpc import tls
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
+from quiesce_core.server import certificates
+from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.unit.nodes.raft.cluster import free_address
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(30)
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
-GREETING = MAGIC + frame(FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1))
+GREETING = MAGIC + encode_frame(FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1))
 
 
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=8), st.data())
 def test_frames_do_not_depend_on_how_the_network_splits_them(payloads: list[bytes], data: st.DataObject) -> None:
     messages = [RaftBatch(messages=[payload]) for payload in payloads]
-    stream = b"".join(frame(FrameKind.REQUEST, message) for message in messages)
+    stream = b"".join(encode_frame(FrameKind.REQUEST, message) for message in messages)
     cuts = sorted(data.draw(st.sets(st.integers(0, len(stream)))))
 
     async def feed(reader: asyncio.StreamReader) -> None:
@@ -47,14 +56,14 @@ def test_frames_do_not_depend_on_how_the_network_splits_them(payloads: list[byte
         frames, feeding = FrameReader(reader), asyncio.create_task(feed(reader))
         with suppress(EOFError):
             while True:
-                found.append(await frames.next())
+                found.append(await frames.read_frame())
         await feeding
         return found
 
     assert asyncio.run(read()) == [(FrameKind.REQUEST, message.SerializeToString()) for message in messages]
 
 
-class Answers:
+class FakeHandlers:
     """What the server of a test answers."""
 
     def __init__(self) -> None:
@@ -62,11 +71,11 @@ class Answers:
         self.released = asyncio.Event()
 
     async def meet(self, call: IncomingCall) -> MeetResponse:
-        request = await call.request(MeetRequest)
+        request = await call.read_request(MeetRequest)
         return MeetResponse(has_met_all=list(request.initial_member_ids) == [1, 2])
 
     async def receive_state(self, call: IncomingCall) -> StateInstalled:
-        async for chunk in call.requests(StateChunk):
+        async for chunk in call.read_requests(StateChunk):
             self.received += len(chunk.data)
             if chunk.last:
                 await self.released.wait()
@@ -77,22 +86,22 @@ class Answers:
 
 
 @pytest.fixture
-async def answers() -> Answers:
-    return Answers()
+async def answers() -> FakeHandlers:
+    return FakeHandlers()
 
 
 @pytest.fixture
-async def server(answers: Answers) -> AsyncIterator[PeerServer]:
-    server = PeerServer(internal_address(free_address(2)))
+async def server(answers: FakeHandlers) -> AsyncIterator[PeerServer]:
+    server = PeerServer(to_internal_address(free_address(2)))
     await server.start()
-    server.serve({PeerHello.METHOD_MEET: answers.meet, PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
+    server.set_handlers({PeerHello.METHOD_MEET: answers.meet, PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
     yield server
     await server.stop()
 
 
-async def meet(server: PeerServer) -> bool:
+async def send_bootstrap_request(server: PeerServer) -> bool:
     request = MeetRequest(initial_member_ids=[1, 2])
-    answer = await ask(server.address, PeerHello.METHOD_MEET, CALLER, request, MeetResponse, timeout_s=10)
+    answer = await call_peer(server.address, PeerHello.METHOD_MEET, CALLER, request, MeetResponse, timeout_s=10)
     return answer.has_met_all
 
 
@@ -101,8 +110,8 @@ async def connect(server: PeerServer) -> tuple[asyncio.StreamReader, asyncio.Str
     return await asyncio.open_connection(host, int(port))
 
 
-async def test_a_question_and_its_answer(server: PeerServer) -> None:
-    assert await meet(server)
+async def test_request_gets_response(server: PeerServer) -> None:
+    assert await send_bootstrap_request(server)
 
 
 @pytest.mark.parametrize(
@@ -117,50 +126,50 @@ async def test_a_question_and_its_answer(server: PeerServer) -> None:
         ("none", "compare the `certificates` of both nodes"),
     ],
 )
-async def test_a_caller_proves_who_it_is(
-    answers: Answers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, reason: str
+async def test_caller_certificate_is_verified(
+    answers: FakeHandlers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, reason: str
 ) -> None:
     """Node 1 calls with the certificate `name`. If it is refused, the error says why."""
 
     def use(directory: Path) -> None:
-        monkeypatch.setattr(tls, "_own", tls.Credentials(tmp_path / "ca.crt", directory=directory))
+        monkeypatch.setattr(tls, "_process_credentials", tls.Credentials(tmp_path / "ca.crt", directory=directory))
 
     create_authority(tmp_path)
     create_authority(tmp_path / "other")
-    issue(tmp_path, "node-3", tmp_path / "node-3", days=1)
+    issue_certificate(tmp_path, "node-3", tmp_path / "node-3", days=1)
     use(tmp_path / "node-3")
-    server = PeerServer(internal_address(free_address(3)))
+    server = PeerServer(to_internal_address(free_address(3)))
     await server.start()
-    server.serve({PeerHello.METHOD_MEET: answers.meet})
+    server.set_handlers({PeerHello.METHOD_MEET: answers.meet})
     if name == "www":
         monkeypatch.setattr(certificates, "DNS_NAME", "www.example.com")
     if name == "expired":
-        monkeypatch.setattr(certificates, "_EARLIER", timedelta(days=3))
+        monkeypatch.setattr(certificates, "_CLOCK_SKEW", timedelta(days=3))
     authority = tmp_path / "other" if name == "foreign" else tmp_path
-    issue(authority, name, tmp_path / "caller", days=-1 if name == "expired" else 1)
+    issue_certificate(authority, name, tmp_path / "caller", days=-1 if name == "expired" else 1)
     use(tmp_path / "caller")
     if name == "none":
-        monkeypatch.setattr(tls, "_own", None)
+        monkeypatch.setattr(tls, "_process_credentials", None)
         monkeypatch.delenv("QUIESCE_CERTIFICATES", raising=False)
     try:
         if reason:
             with pytest.raises(QuiesceError, match=reason):
-                await meet(server)
+                await send_bootstrap_request(server)
         else:
-            assert await meet(server)
+            assert await send_bootstrap_request(server)
     finally:
         await server.stop()
 
 
-async def test_what_a_node_does_not_offer_is_refused(server: PeerServer) -> None:
-    server.serve({}, "the node is still starting")
+async def test_unknown_method_is_refused(server: PeerServer) -> None:
+    server.set_handlers({}, "the node is still starting")
     with pytest.raises(Unavailable, match="still starting"):
-        await meet(server)
+        await send_bootstrap_request(server)
 
 
 async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -> None:
     async def send() -> None:
-        async with calling(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             while True:
                 await call.send(StateChunk(data=bytes(1 << 18)), timeout_s=10)
 
@@ -170,34 +179,34 @@ async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -
 
 
 async def test_a_call_lasts_as_long_as_the_other_node_is_alive(
-    server: PeerServer, answers: Answers, monkeypatch: pytest.MonkeyPatch
+    server: PeerServer, answers: FakeHandlers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "PEER_SILENCE_S", 0.3)
     await server.stop()
     again = PeerServer(server.address)
     await again.start()
-    again.serve({PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
+    again.set_handlers({PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
     try:
-        async with calling(again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             await call.send(StateChunk(last=True), timeout_s=10)
             with pytest.raises(DeadlineExceeded):
-                await call.answer(StateInstalled, timeout_s=1.0)
+                await call.receive_response(StateInstalled, timeout_s=1.0)
             answers.released.set()
-            await call.answer(StateInstalled, timeout_s=10)
+            await call.receive_response(StateInstalled, timeout_s=10)
     finally:
         await again.stop()
 
 
-async def test_a_node_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_to_hanging_node_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PEER_SILENCE_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as hanging:
         address = "{}:{}".format(*hanging.getsockname())
-        async with calling(address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             with pytest.raises(Unavailable, match="hangs"):
-                await call.answer(StateInstalled, timeout_s=10)
+                await call.receive_response(StateInstalled, timeout_s=10)
 
 
-async def test_a_caller_that_disappears_from_the_network_is_given_up(server: PeerServer) -> None:
+async def test_connection_of_vanished_caller_times_out(server: PeerServer) -> None:
     # The kernel ends a connection if nothing confirms the signs of life that the server sends.
     _, writer = await connect(server)
     await until(lambda: server._calls)
@@ -221,13 +230,15 @@ async def test_a_caller_that_disappears_from_the_network_is_given_up(server: Pee
         b"",
     ],
 )
-async def test_a_stranger_is_disconnected(server: PeerServer, sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_caller_without_valid_hello_is_disconnected(
+    server: PeerServer, sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(transport, "PEER_HELLO_S", 0.3)
     reader, writer = await connect(server)
     writer.write(sent)
     assert await reader.read() == b""
     writer.close()
-    assert await meet(server)
+    assert await send_bootstrap_request(server)
 
 
 async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
@@ -235,21 +246,21 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
 ) -> None:
     reader, writer = await connect(server)
     writer.write(GREETING + b"\xff\xff\xff\xff\x01")
-    kind, payload = await FrameReader(reader).next()
+    kind, payload = await FrameReader(reader).read_frame()
     assert kind == FrameKind.FAILURE
     assert InvalidRequest.reason().encode() in payload
     writer.close()
 
     monkeypatch.setattr(transport, "PEER_FRAME_S", 0.3)
     reader, writer = await connect(server)
-    writer.write(GREETING + frame(FrameKind.REQUEST, MeetRequest(initial_member_ids=[1, 2]))[:-1])
+    writer.write(GREETING + encode_frame(FrameKind.REQUEST, MeetRequest(initial_member_ids=[1, 2]))[:-1])
     assert await reader.read() == b""
     writer.close()
 
 
-async def test_silent_connections_give_way_to_new_ones(server: PeerServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connections_are_evicted_for_new_ones(server: PeerServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PEER_CONNECTIONS", 5)
-    async with calling(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+    async with open_peer_call(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
         strangers = []
         for _ in range(20):
             strangers.append(await connect(server))
@@ -257,16 +268,16 @@ async def test_silent_connections_give_way_to_new_ones(server: PeerServer, monke
             await call.send(StateChunk(data=b"x"), timeout_s=10)
             # The server reads both before the next stranger comes.
             await asyncio.sleep(0.01)
-        assert await meet(server)
+        assert await send_bootstrap_request(server)
         assert len(server._calls) <= 5
         assert not call.ended.done()
 
 
 def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() -> None:
     async def send_late() -> None:
-        server = PeerServer(internal_address(free_address(2)))
+        server = PeerServer(to_internal_address(free_address(2)))
         await server.start()
-        async with calling(server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
+        async with open_peer_call(server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
             call._writer.transport.abort()
             await asyncio.sleep(0)
             with pytest.raises(Unavailable):

@@ -11,15 +11,15 @@ from nodes.service.records import RecordsService
 from nodes.service.requests import ClientCalls
 from nodes.service.serving import CaughtUp, ServingGate
 from nodes.store import StoreView
-from quiesce.rpc.measurements import ClientLatencies
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
+from quiesce_core.server.measurements import ClientLatencies
 from tests.unit.nodes.state.entries import Replica
 
 IDS = [RecordId(cluster=6, position=position) for position in range(2)]
 
 
-class Call:
+class FakeCallContext:
     """The context of a call. It blocks in `write` while `reading` is not set."""
 
     def __init__(self, *, reading: bool = True) -> None:
@@ -44,8 +44,8 @@ class Call:
         await self.reading.wait()
 
 
-class Node:
-    """A node that serves. `view` stands for a read barrier."""
+class FakeRecordsNode:
+    """A node that serves. `open_view` stands for a read barrier."""
 
     def __init__(self, replica: Replica, threads: ThreadPoolExecutor, *, stall_s: float = 60.0) -> None:
         self.replica = replica
@@ -55,7 +55,7 @@ class Node:
         self.calls = ClientCalls(
             node_id=2,
             cluster_id="x",
-            others=lambda: "a:1",
+            other_addresses=lambda: "a:1",
             gate=self.gate,
             has_leader=lambda: True,
             on_damage=lambda _: None,
@@ -66,12 +66,12 @@ class Node:
         latencies = ClientLatencies()
         self.service: Any = RecordsService(self.calls, reads, proposals, threads, latencies, scan_stall_s=stall_s)
 
-    async def view(self, *_: object) -> StoreView:
-        return self.replica.state.store.view()
+    async def open_view(self, *_: object) -> StoreView:
+        return self.replica.state.store.open_view()
 
-    async def open(self) -> tuple[int, asyncio.Task[None]]:
+    async def open_client_view(self) -> tuple[int, asyncio.Task[None]]:
         """Open a view. Return its id, and the call that holds it."""
-        call = Call()
+        call = FakeCallContext()
         holding = asyncio.create_task(self.service.OpenView(record_pb2.OpenViewRequest(database="people"), call))
         answered = asyncio.create_task(call.answered.wait())
         await asyncio.wait({holding, answered}, return_when=asyncio.FIRST_COMPLETED)
@@ -80,11 +80,11 @@ class Node:
             await holding
         return call.written[0].view, holding
 
-    async def count(self, view: int = 0) -> int:
+    async def count_records(self, view: int = 0) -> int:
         request = record_pb2.GetRequest(database="people", ids=IDS, view=view)
-        return len((await self.service.Get(request, Call())).records)
+        return len((await self.service.Get(request, FakeCallContext())).records)
 
-    async def scan(self, view: int, call: Call) -> int:
+    async def scan(self, view: int, call: FakeCallContext) -> int:
         """Scan the records through a view, and return their number."""
         request = record_pb2.ScanRequest(database="people", cluster=6, view=view)
         await self.service.Scan(request, call)

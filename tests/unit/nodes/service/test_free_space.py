@@ -7,33 +7,33 @@ from pathlib import Path
 
 import pytest
 
-from nodes.config import node_config
-from nodes.raft.consensus import successor
+from nodes.config import parse_node_config
+from nodes.raft.consensus import choose_next_leader
 from nodes.raft.node import PeerProgress
 from nodes.service.free_space import (
     SMALL_APPEND_BYTES,
-    FreeSpaceWatch,
+    FreeSpaceMonitor,
     Watermark,
-    start_bytes,
+    compute_bytes_needed_to_start,
     wait_for_free_space,
 )
-from nodes.service.requests import Proposals
-from nodes.service.serving import Voter
+from nodes.service.requests import Proposer
+from nodes.service.serving import MemberProgress
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, NotLeader
-from quiesce.paths import default_reserve, free_bytes
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
+from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from tests.virtual_time import in_virtual_time
 
 RESERVE = 1000
 
 
-class Node:
+class FakeNode:
     """Consensus and rotation of node 1."""
 
     def __init__(self) -> None:
-        self.leads = True
-        self.reluctant = False
+        self.is_leader = True
+        self.avoids_leadership = False
         self.full: set[int] = set()
         self.behind = False
         self.fallen: list[str] = []
@@ -41,36 +41,36 @@ class Node:
         self.proposed: list[str] = []
         self.members = [1, 2, 3]
         self.down: set[int] = set()
-        self.drained: int | None = None
+        self.drained_node_id: int | None = None
 
-    def check_takes(self) -> None:
-        if not self.leads:
+    def check_can_propose(self) -> None:
+        if not self.is_leader:
             raise NotLeader(node_id=1, leader_address="n:2")
 
-    def full_peers(self) -> set[int]:
+    def get_peers_with_full_disk(self) -> set[int]:
         return self.full
 
-    def voters(self) -> dict[int, Voter]:
-        if not self.leads:
+    def get_voter_progress(self) -> dict[int, MemberProgress]:
+        if not self.is_leader:
             return {}
-        return {node: Voter(10 + node, node not in self.down) for node in self.members}
+        return {node: MemberProgress(10 + node, node not in self.down) for node in self.members}
 
-    def fell_behind(self, why: str) -> None:
-        self.fallen.append(why)
+    def suspend_until_caught_up(self, reason: str) -> None:
+        self.fallen.append(reason)
 
-    async def read_barrier(self, *, timeout_s: float) -> int:
+    async def await_read_barrier(self, *, timeout_s: float) -> int:
         if self.behind:
             raise DeadlineExceeded(operation="the read barrier", seconds=timeout_s)
         return 5
 
-    def report_disk(self, *, full: bool) -> None:
+    def report_disk_full(self, *, full: bool) -> None:
         pass
 
     async def transfer_leadership(self, *, without: tuple[int | None, ...], timeout_s: float) -> int:
         peers = {node: PeerProgress(10 + node, node not in self.down) for node in self.members}
-        to = successor(peers, leader=1, without=without)
+        to = choose_next_leader(peers, leader=1, without=without)
         self.transferred.append(to)
-        self.leads = False
+        self.is_leader = False
         return to
 
     async def propose(self, command, *, timeout_s: float) -> Outcome:
@@ -82,28 +82,28 @@ class Node:
         return [Outcome()] * len(writes)
 
 
-class Clock:
+class FakeLogClock:
     def now_ms(self) -> int:
         return 1
 
 
-def made(
-    free: int, node: Node | None = None, proposals: Proposals | None = None
-) -> tuple[Node, Watermark, FreeSpaceWatch]:
-    node = node or Node()
+def make_monitor(
+    free: int, node: FakeNode | None = None, proposals: Proposer | None = None
+) -> tuple[FakeNode, Watermark, FreeSpaceMonitor]:
+    node = node or FakeNode()
     mark = Watermark(lambda: free, RESERVE)
-    watch = FreeSpaceWatch(
+    watch = FreeSpaceMonitor(
         node_id=1,
         path=Path("/data"),
         watermark=mark,
         consensus=node,  # type: ignore[arg-type]
-        proposals=proposals or Proposals(node, Clock(), lambda: ClusterLevel(level=1)),  # type: ignore[arg-type]
+        proposals=proposals or Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1)),  # type: ignore[arg-type]
         serving_control=node,  # type: ignore[arg-type]
     )
     return node, mark, watch
 
 
-async def looked(watch: FreeSpaceWatch) -> None:
+async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
     """Let it look once."""
     task = asyncio.create_task(watch.run())
     await asyncio.sleep(0.05)
@@ -111,47 +111,52 @@ async def looked(watch: FreeSpaceWatch) -> None:
 
 
 @in_virtual_time
-async def test_a_node_with_room_does_nothing() -> None:
-    node, _, watch = made(5000)
-    await looked(watch)
-    assert (node.transferred, node.fallen, node.reluctant, watch.refusal()) == ([], [], False, None)
+async def test_monitor_does_nothing_with_enough_free_space() -> None:
+    node, _, watch = make_monitor(5000)
+    await run_monitor_once(watch)
+    assert (node.transferred, node.fallen, node.avoids_leadership, watch.find_disk_full_error()) == (
+        [],
+        [],
+        False,
+        None,
+    )
 
 
 @in_virtual_time
-async def test_a_full_leader_hands_leadership_to_who_has_room() -> None:
-    node, _, watch = made(900)
+async def test_full_leader_transfers_leadership_to_node_with_free_space() -> None:
+    node, _, watch = make_monitor(900)
     node.full = {3}
-    await looked(watch)
+    await run_monitor_once(watch)
     assert node.transferred == [2]
-    assert node.reluctant
+    assert node.avoids_leadership
     assert node.fallen == []
 
 
 @in_virtual_time
 async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None:
-    node, _, watch = made(900)
+    node, _, watch = make_monitor(900)
     node.full = {2, 3}
-    await looked(watch)
+    await run_monitor_once(watch)
     assert node.transferred == []
-    refusal = watch.refusal()
+    refusal = watch.find_disk_full_error()
     assert isinstance(refusal, DiskFull)
     assert "/data has 900 B left" in str(refusal)
     assert int(refusal.fields["retry_ms"]) > 0
 
 
 @in_virtual_time
-async def test_the_node_out_of_rotation_is_not_made_to_lead() -> None:
-    node, _, watch = made(900)
-    node.full, node.drained = {3}, 2
-    await looked(watch)
+async def test_leadership_is_not_transferred_to_drained_node() -> None:
+    node, _, watch = make_monitor(900)
+    node.full, node.drained_node_id = {3}, 2
+    await run_monitor_once(watch)
     assert node.transferred == []
 
 
 @in_virtual_time
-async def test_a_full_follower_that_cannot_follow_leaves_service() -> None:
-    node, _, watch = made(100)
-    node.leads, node.behind = False, True
-    await looked(watch)
+async def test_full_follower_that_falls_behind_stops_serving() -> None:
+    node, _, watch = make_monitor(100)
+    node.is_leader, node.behind = False, True
+    await run_monitor_once(watch)
     assert node.fallen == ["the disk is full"]
 
 
@@ -174,24 +179,24 @@ async def test_a_full_follower_that_cannot_follow_leaves_service() -> None:
         (2, set(), {2, 3}, "node 2, which a majority needs, has"),
     ],
 )
-def test_a_leader_refuses_what_no_majority_can_store(
+def test_leader_refuses_writes_that_no_majority_can_store(
     members: int, down: set[int], full: set[int], refused: str
 ) -> None:
-    node, _, watch = made(5000)
+    node, _, watch = make_monitor(5000)
     node.members, node.down, node.full = [*range(1, members + 1)], down, full
-    refusal = watch.refusal()
+    refusal = watch.find_disk_full_error()
     assert (refusal is not None) is bool(refused)
     assert refused in str(refusal)
     # The refusal ends with its cause.
     node.full = set()
-    assert watch.refusal() is None
+    assert watch.find_disk_full_error() is None
 
 
-async def test_what_needs_no_room_is_proposed_all_the_same() -> None:
-    node = Node()
-    proposals = Proposals(node, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
-    _, mark, watch = made(900, node, proposals)
-    watch.update()
+async def test_commands_that_need_no_space_are_proposed_on_full_disk() -> None:
+    node = FakeNode()
+    proposals = Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+    _, mark, watch = make_monitor(900, node, proposals)
+    watch.publish_disk_state()
     with pytest.raises(DiskFull):
         await proposals.propose_writes([b"data"], timeout_s=1)
     for command, request in {"open_session": {}, "create_database": {}, "checkpoint": {}}.items():
@@ -200,32 +205,32 @@ async def test_what_needs_no_room_is_proposed_all_the_same() -> None:
     for command in ("drop_database", "undrain", "advance_clock", "change_membership"):
         await proposals.propose(timeout_s=1, **{command: {}})
     # It only settles a sequence number.
-    await proposals.propose_writes([b"data"], growing=False, timeout_s=1)
+    await proposals.propose_writes([b"data"], needs_space=False, timeout_s=1)
     assert node.proposed == ["drop_database", "undrain", "advance_clock", "change_membership", "write"]
     # The leader elsewhere may have room.
-    node.leads = False
+    node.is_leader = False
     with pytest.raises(NotLeader):
         await proposals.propose_writes([b"data"], timeout_s=1)
-    assert proposals.growth == 0
-    node.leads, mark.full, mark.free = True, False, 5000
-    watch.update()
+    assert proposals.growth_bytes == 0
+    node.is_leader, mark.full, mark.free = True, False, 5000
+    watch.publish_disk_state()
     await proposals.propose_writes([b"data"], timeout_s=1)
-    assert proposals.growth > 0
+    assert proposals.growth_bytes > 0
 
 
-async def test_writes_since_the_last_look_at_the_disk_count() -> None:
-    node = Node()
-    proposals = Proposals(node, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
-    _, _, watch = made(1100, node, proposals)
-    watch.update()
-    proposals.check_write()
-    proposals.growth = 50
-    watch.update()
+async def test_writes_since_last_measurement_are_counted() -> None:
+    node = FakeNode()
+    proposals = Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
+    _, _, watch = make_monitor(1100, node, proposals)
+    watch.publish_disk_state()
+    proposals.check_accepts_writes()
+    proposals.growth_bytes = 50
+    watch.publish_disk_state()
     with pytest.raises(DiskFull):
-        proposals.check_write()
+        proposals.check_accepts_writes()
 
 
-async def test_a_start_waits_for_room() -> None:
+async def test_start_waits_for_free_space() -> None:
     stop = asyncio.Event()
     left = [10, 10, 400]
     assert await wait_for_free_space(Path("/"), 1000, stop, lambda _: left.pop(0)) is True
@@ -238,7 +243,7 @@ MEBIBYTE = 1 << 20
 LARGE_RESERVE = 160 * MEBIBYTE
 
 
-class Disk:
+class FakeDisk:
     def __init__(self, free: int) -> None:
         self.free = free
 
@@ -248,31 +253,31 @@ class Disk:
         return self.free
 
 
-def test_writes_are_taken_above_the_reserve_and_again_some_way_above_it() -> None:
-    disk = Disk(LARGE_RESERVE)
+def test_watermark_has_hysteresis_above_reserve() -> None:
+    disk = FakeDisk(LARGE_RESERVE)
     log_position = Watermark(disk, LARGE_RESERVE)
-    assert (log_position.full, log_position.takes_writes) == (False, True)
+    assert (log_position.full, log_position.accepts_writes) == (False, True)
     disk.free = LARGE_RESERVE - 1
-    assert log_position.look() is True
-    assert (log_position.full, log_position.takes_writes) == (True, False)
+    assert log_position.measure_free_space() is True
+    assert (log_position.full, log_position.accepts_writes) == (True, False)
     disk.free = LARGE_RESERVE + 1
-    assert log_position.look() is False
-    assert not log_position.takes_writes
+    assert log_position.measure_free_space() is False
+    assert not log_position.accepts_writes
     disk.free = LARGE_RESERVE + LARGE_RESERVE // 5
-    assert log_position.look() is True
-    assert log_position.takes_writes
+    assert log_position.measure_free_space() is True
+    assert log_position.accepts_writes
 
 
-def test_what_is_under_way_counts_before_it_is_on_the_disk() -> None:
-    disk = Disk(LARGE_RESERVE + 10 * MEBIBYTE)
+def test_in_flight_writes_count_against_free_space() -> None:
+    disk = FakeDisk(LARGE_RESERVE + 10 * MEBIBYTE)
     log_position = Watermark(disk, LARGE_RESERVE)
-    log_position.spend(2 * MEBIBYTE)
-    assert log_position.takes_writes
-    log_position.spend(1 * MEBIBYTE)
-    assert not log_position.takes_writes
+    log_position.count_written_bytes(2 * MEBIBYTE)
+    assert log_position.accepts_writes
+    log_position.count_written_bytes(1 * MEBIBYTE)
+    assert not log_position.accepts_writes
     # A look says what has become of it.
-    assert log_position.look() is False
-    assert log_position.takes_writes
+    assert log_position.measure_free_space() is False
+    assert log_position.accepts_writes
 
 
 @pytest.mark.parametrize(
@@ -284,38 +289,38 @@ def test_what_is_under_way_counts_before_it_is_on_the_disk() -> None:
         (1000, False, False),
     ],
 )
-def test_a_follower_takes_less_and_less(free: int, large: bool, small: bool) -> None:
-    log_position = Watermark(Disk(free), LARGE_RESERVE)
-    assert log_position.takes_append(SMALL_APPEND_BYTES + 1) is large
-    assert log_position.takes_append(SMALL_APPEND_BYTES) is small
+def test_follower_accepts_smaller_appends_as_disk_fills(free: int, large: bool, small: bool) -> None:
+    log_position = Watermark(FakeDisk(free), LARGE_RESERVE)
+    assert log_position.accepts_append(SMALL_APPEND_BYTES + 1) is large
+    assert log_position.accepts_append(SMALL_APPEND_BYTES) is small
 
 
-def test_a_disk_that_cannot_be_measured_is_as_it_was() -> None:
-    disk = Disk(-1)
+def test_failed_measurement_keeps_previous_state() -> None:
+    disk = FakeDisk(-1)
     log_position = Watermark(disk, LARGE_RESERVE)
-    assert log_position.takes_writes
+    assert log_position.accepts_writes
     disk.free = 5
-    log_position.look()
+    log_position.measure_free_space()
     disk.free = -1
-    log_position.look()
+    log_position.measure_free_space()
     assert (log_position.free, log_position.full) == (5, True)
 
 
-def test_no_reserve_refuses_nothing() -> None:
-    log_position = Watermark(Disk(0), 0)
-    assert log_position.takes_writes
-    assert log_position.takes_append(1 << 30)
-    assert start_bytes(0) == 0
+def test_zero_reserve_refuses_nothing() -> None:
+    log_position = Watermark(FakeDisk(0), 0)
+    assert log_position.accepts_writes
+    assert log_position.accepts_append(1 << 30)
+    assert compute_bytes_needed_to_start(0) == 0
 
 
-def test_the_reserve_of_a_disk(tmp_path: Path) -> None:
-    assert 0 < default_reserve(tmp_path) <= 1 << 30
-    assert free_bytes(tmp_path) > 0
-    assert start_bytes(1 << 30) == 128 * MEBIBYTE
-    assert start_bytes(64 * MEBIBYTE) == 16 * MEBIBYTE
+def test_disk_reserve_configuration(tmp_path: Path) -> None:
+    assert 0 < compute_default_reserve_bytes(tmp_path) <= 1 << 30
+    assert read_free_bytes(tmp_path) > 0
+    assert compute_bytes_needed_to_start(1 << 30) == 128 * MEBIBYTE
+    assert compute_bytes_needed_to_start(64 * MEBIBYTE) == 16 * MEBIBYTE
     values = {"node_id": 1, "data": "d"}
-    assert node_config(values).disk_reserve is None
-    assert node_config({**values, "disk_reserve": "512MiB"}).disk_reserve == 512 * MEBIBYTE
-    assert node_config({**values, "disk_reserve": 0}).disk_reserve == 0
+    assert parse_node_config(values).disk_reserve is None
+    assert parse_node_config({**values, "disk_reserve": "512MiB"}).disk_reserve == 512 * MEBIBYTE
+    assert parse_node_config({**values, "disk_reserve": 0}).disk_reserve == 0
     with pytest.raises(InvalidConfiguration, match="disk_reserve: `much`"):
-        node_config({**values, "disk_reserve": "much"})
+        parse_node_config({**values, "disk_reserve": "much"})

@@ -11,19 +11,19 @@ import pytest
 
 from nodes.service import members
 from nodes.service.members import ClusterMembers
-from nodes.service.serving import Voter
+from nodes.service.serving import MemberProgress
 from nodes.state import membership
 from nodes.store.metadata import StoreState
 from quiesce.errors import MembershipChangeRefused, NoLeader, NotLeader, UnknownNode
-from quiesce.snapshot.history import Lineage
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
+from quiesce_core.snapshot.history import Lineage
 from tests.virtual_time import in_virtual_time
 
 LEADER = 1
 
 
-class Leader:
+class FakeLeader:
     """Node 1 as the leader. The test says which nodes are `dead`. `slow` nodes answer only at the end of the wait."""
 
     def __init__(self, voters: int, *, dead: Iterable[int] = (), learners: Iterable[int] = ()) -> None:
@@ -43,7 +43,7 @@ class Leader:
             node_id=LEADER, lineage=Lineage("c", "shop"), backup_priority=0, nobackup=False,
             consensus=SimpleNamespace(
                 status=lambda: status, addresses=dict, members=dict,
-                propose=self._propose, transfer_leadership=self._hand_over,
+                propose=self._propose, transfer_leadership=self._transfer_leadership,
             ),
             state=self, proposals=None, serving_control=self,
         )  # type: ignore[arg-type]  # fmt: skip
@@ -52,25 +52,27 @@ class Leader:
         await asyncio.sleep(0)
         if self.refuses and command.change_membership.HasField("add"):
             raise NoLeader
-        self.membership = membership.changed(self.membership, command.change_membership)
+        self.membership = membership.apply_change(self.membership, command.change_membership)
         return Outcome(membership=self.membership)
 
-    async def _hand_over(self, *, avoid: Any, timeout_s: float) -> int:
+    async def _transfer_leadership(self, *, avoid: Any, timeout_s: float) -> int:
         self.leads = False
         return 2
 
     # What `ServingControl` offers.
-    drained = None
+    drained_node_id = None
 
-    def voters(self) -> dict[int, Voter]:
-        return {node: Voter(9, True) for node in membership.voters(self.membership)} if self.leads else {}
+    def get_voter_progress(self) -> dict[int, MemberProgress]:
+        return (
+            {node: MemberProgress(9, True) for node in membership.list_voter_ids(self.membership)} if self.leads else {}
+        )
 
-    def nodes(self) -> dict[int, Voter]:
-        return {n.node_id: Voter(0 if n.node_id in self.empty else 9, True) for n in self.membership.nodes}
+    def get_member_progress(self) -> dict[int, MemberProgress]:
+        return {n.node_id: MemberProgress(0 if n.node_id in self.empty else 9, True) for n in self.membership.nodes}
 
-    def heard_since(self, _tick: int) -> dict[int, Voter]:
+    def get_member_progress_since(self, _tick: int) -> dict[int, MemberProgress]:
         silent = self.dead | self.heard()
-        return {node: Voter(9, node not in silent) for node in self.nodes()}
+        return {node: MemberProgress(9, node not in silent) for node in self.get_member_progress()}
 
     async def remove(self, node: int, *, force: bool = False) -> list[int]:
         answer = await self.members.remove(node, 2, force=force)
@@ -83,8 +85,8 @@ class Leader:
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "_PATIENCE_S", 0.05)
-    monkeypatch.setattr(members, "_LOOK_S", 0.01)
+    monkeypatch.setattr(members, "_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(members, "_POLL_INTERVAL_S", 0.01)
 
 
 @pytest.mark.parametrize(
@@ -111,10 +113,10 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @pytest.mark.parametrize("force", [False, True])
 @in_virtual_time
-async def test_which_voters_can_go(
+async def test_voter_removal_depends_on_remaining_majority(
     voters: int, dead: list[int], removed: int, without_force: bool, with_force: bool, force: bool
 ) -> None:
-    leader = Leader(voters, dead=dead)
+    leader = FakeLeader(voters, dead=dead)
     if with_force if force else without_force:
         assert await leader.remove(removed, force=force) == [n for n in range(1, voters + 1) if n != removed]
         return
@@ -126,21 +128,21 @@ async def test_which_voters_can_go(
 @in_virtual_time
 async def test_a_new_member_has_its_address_at_once() -> None:
     """Consensus does not know the address yet. A node that joined without it would end."""
-    found = Leader(1, learners=[2]).members.response().members
+    found = FakeLeader(1, learners=[2]).members.build_member_list().members
     assert [(member.address, member.learner) for member in found] == [("h:1", False), ("h:2", True)]
 
 
 @in_virtual_time
 async def test_a_refusal_names_the_remedy() -> None:
     with pytest.raises(MembershipChangeRefused, match=r"node 1 or 2 would stop all writes. Add another node"):
-        await Leader(3).remove(3)
+        await FakeLeader(3).remove(3)
     with pytest.raises(MembershipChangeRefused, match="Start or remove node 4 first"):
-        await Leader(4, dead=[4]).remove(3)
+        await FakeLeader(4, dead=[4]).remove(3)
 
 
 @in_virtual_time
-async def test_a_learner_can_always_go() -> None:
-    leader = Leader(3, dead=[3], learners=[4, 5])
+async def test_learner_can_always_be_removed() -> None:
+    leader = FakeLeader(3, dead=[3], learners=[4, 5])
     assert await leader.remove(4) == [1, 2, 3, 5]
     # Repeated after a lost answer.
     assert await leader.remove(4) == [1, 2, 3, 5]
@@ -149,8 +151,8 @@ async def test_a_learner_can_always_go() -> None:
 
 
 @in_virtual_time
-async def test_a_running_node_that_answers_late_is_not_taken_for_dead() -> None:
-    leader = Leader(3)
+async def test_slow_node_is_not_considered_dead() -> None:
+    leader = FakeLeader(3)
     looks = iter(range(100))
     leader.heard = lambda: {3} if next(looks) < 2 else set()
     with pytest.raises(MembershipChangeRefused, match="node 3 runs"):
@@ -158,13 +160,13 @@ async def test_a_running_node_that_answers_late_is_not_taken_for_dead() -> None:
 
 
 @in_virtual_time
-async def test_the_leader_hands_over_before_it_goes() -> None:
-    leader = Leader(4)
+async def test_leader_transfers_leadership_before_its_removal() -> None:
+    leader = FakeLeader(4)
     with pytest.raises(NotLeader):
         await leader.remove(LEADER)
     assert len(leader.membership.nodes) == 4
     # It is checked first, so that leadership does not move in vain.
-    leader = Leader(3)
+    leader = FakeLeader(3)
     with pytest.raises(MembershipChangeRefused):
         await leader.remove(LEADER)
     assert leader.leads
@@ -172,7 +174,7 @@ async def test_the_leader_hands_over_before_it_goes() -> None:
 
 @in_virtual_time
 async def test_leadership_is_lost_during_the_check() -> None:
-    leader = Leader(3)
+    leader = FakeLeader(3)
     removal = asyncio.create_task(leader.remove(3))
     await asyncio.sleep(0.02)
     leader.leads = False
@@ -181,14 +183,14 @@ async def test_leadership_is_lost_during_the_check() -> None:
 
 
 @in_virtual_time
-async def test_another_node_goes_during_the_check() -> None:
+async def test_removal_check_sees_concurrent_removal() -> None:
     """Of four nodes, one can go. While the second removal waits, the first one ends."""
-    leader = Leader(4)
+    leader = FakeLeader(4)
     late = {3}
     leader.heard = lambda: late
     removal = asyncio.create_task(leader.remove(4))
     await asyncio.sleep(0.02)
-    leader.membership = membership.changed(leader.membership, MembershipChange(remove=3))
+    leader.membership = membership.apply_change(leader.membership, MembershipChange(remove=3))
     late.clear()
     with pytest.raises(MembershipChangeRefused, match="node 4 runs"):
         await removal
@@ -196,9 +198,9 @@ async def test_another_node_goes_during_the_check() -> None:
 
 @in_virtual_time
 async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> None:
-    leader = Leader(3, dead=[3])
+    leader = FakeLeader(3, dead=[3])
     assert await leader.add_without_id("h:3") == [1, 2, 4]
-    assert membership.voters(leader.membership) == [1, 2]
+    assert membership.list_voter_ids(leader.membership) == [1, 2]
     # It has not started yet, so it keeps its id.
     leader.dead, leader.empty = {4}, {4}
     assert await leader.add_without_id("h:3") == [1, 2, 4]
@@ -212,7 +214,7 @@ async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> Non
 @pytest.mark.parametrize("voters", [3, 5])
 @in_virtual_time
 async def test_a_running_node_is_never_replaced(voters: int) -> None:
-    leader = Leader(voters, learners=[voters + 1])
+    leader = FakeLeader(voters, learners=[voters + 1])
     for address in ("h:1", f"h:{voters}", f"h:{voters + 1}"):
         with pytest.raises(MembershipChangeRefused, match="runs at"):
             await leader.add_without_id(address)
@@ -221,7 +223,7 @@ async def test_a_running_node_is_never_replaced(voters: int) -> None:
 
 @in_virtual_time
 async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
-    leader = Leader(5, dead=[3, 4, 5])
+    leader = FakeLeader(5, dead=[3, 4, 5])
     with pytest.raises(MembershipChangeRefused, match=r"A majority needs 3\. Start these nodes first"):
         await leader.add_without_id("h:5")
     assert len(leader.membership.nodes) == 5
@@ -229,10 +231,10 @@ async def test_no_node_is_replaced_without_a_majority_of_the_others() -> None:
 
 @in_virtual_time
 async def test_a_replacement_continues_after_the_leader_failed_in_the_middle() -> None:
-    leader = Leader(3, dead=[3])
+    leader = FakeLeader(3, dead=[3])
     leader.refuses = True
     with pytest.raises(NoLeader):
         await leader.add_without_id("h:3")
-    assert membership.voters(leader.membership) == [1, 2]
+    assert membership.list_voter_ids(leader.membership) == [1, 2]
     leader.refuses = False
     assert await leader.add_without_id("h:3") == [1, 2, 4]

@@ -9,30 +9,30 @@ from typing import Any
 import pytest
 
 from nodes.service import records
-from nodes.service.records import RecordsService, stream
-from nodes.service.requests import AppliedIndexes
+from nodes.service.records import RecordsService, stream_messages
+from nodes.service.requests import AppliedIndexWaiter
 from quiesce.errors import AnswerTooLarge, DeadlineExceeded, MaxResponseBytesExceeded, Overloaded, ScanStalled
-from quiesce.limits import ANSWER_BYTES, LARGE_ANSWERS, MESSAGE_BYTES, RESPONSE_BYTES
-from quiesce.rpc.measurements import ClientLatencies
+from quiesce.limits import LARGE_RESPONSES, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.record_pb2 import GetRequest
+from quiesce_core.server.measurements import ClientLatencies
 
 MAIN = threading.get_ident()
 EVERYTHING = GetRequest(max_response_bytes=MESSAGE_BYTES)
 
 
-class View:
+class FakeView:
     closed = 0
 
     def close(self) -> None:
         self.closed += 1
 
 
-class Calls:
-    def overloaded(self, waiting: int) -> Overloaded:
+class FakeClientCalls:
+    def build_overloaded_error(self, waiting: int) -> Overloaded:
         return Overloaded(node_id=1, waiting=waiting, retry_ms=100)
 
 
-class Context:
+class FakeContext:
     def __init__(self) -> None:
         self.callbacks: list[Callable[[Any], None]] = []
 
@@ -47,8 +47,8 @@ class Context:
             callback(self)
 
 
-def reader(size: int, seen: list[bool]) -> Callable[[Any, Any, int], int]:
-    def read(view: View, _: object, max_bytes: int) -> int:
+def make_reader(size: int, seen: list[bool]) -> Callable[[Any, Any, int], int]:
+    def read(view: FakeView, _: object, max_bytes: int) -> int:
         assert not view.closed
         seen.append(threading.get_ident() == MAIN)
         if size > max_bytes:
@@ -66,41 +66,48 @@ def reader(size: int, seen: list[bool]) -> Callable[[Any, Any, int], int]:
         (10, False, [False]),
     ],
 )
-async def test_where_it_reads(size: int, inline: bool, where: list[bool]) -> None:
-    view, seen = View(), []  # type: ignore[var-annotated]
+async def test_read_runs_inline_or_in_thread_by_size(size: int, inline: bool, where: list[bool]) -> None:
+    view, seen = FakeView(), []  # type: ignore[var-annotated]
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(Calls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
-        assert await service._read(Context(), view, reader(size, seen), EVERYTHING, inline=inline) == size  # type: ignore[arg-type]
+        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        assert await service._run_read(FakeContext(), view, make_reader(size, seen), EVERYTHING, inline=inline) == size  # type: ignore[arg-type]
     assert seen == where
     assert view.closed == 1
 
 
-async def test_what_is_too_large_for_a_message_is_an_error() -> None:
-    view = View()
+async def test_oversized_response_is_an_error() -> None:
+    view = FakeView()
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(Calls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
         with pytest.raises(AnswerTooLarge) as caught:
-            await service._read(Context(), view, reader(ANSWER_BYTES + 1, []), EVERYTHING, inline=True)  # type: ignore[arg-type]
-    assert caught.value.fields["limit"] == str(ANSWER_BYTES)
+            await service._run_read(
+                FakeContext(), view, make_reader(READ_RESPONSE_BYTES + 1, []), EVERYTHING, inline=True
+            )  # type: ignore[arg-type]
+    assert caught.value.fields["limit"] == str(READ_RESPONSE_BYTES)
     assert view.closed == 1
 
 
 async def test_a_read_is_no_larger_than_its_request_allows() -> None:
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(Calls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
         for request, limit in ((GetRequest(), RESPONSE_BYTES), (GetRequest(max_response_bytes=99), 99)):
             with pytest.raises(MaxResponseBytesExceeded) as caught:
-                await service._read(Context(), View(), reader(limit + 1, []), request, inline=True)  # type: ignore[arg-type]
+                await service._run_read(FakeContext(), FakeView(), make_reader(limit + 1, []), request, inline=True)  # type: ignore[arg-type]
             assert caught.value.fields["limit"] == str(limit)
-            assert await service._read(Context(), View(), reader(limit, []), request, inline=True) == limit  # type: ignore[arg-type]
+            assert (
+                await service._run_read(FakeContext(), FakeView(), make_reader(limit, []), request, inline=True)
+                == limit
+            )  # type: ignore[arg-type]
 
 
-async def test_a_read_that_was_given_up_before_it_began_closes_its_view() -> None:
-    view, free = View(), threading.Event()
+async def test_read_cancelled_before_start_closes_its_view() -> None:
+    view, free = FakeView(), threading.Event()
     with ThreadPoolExecutor(1) as threads:
         threads.submit(free.wait, 10)
-        service = RecordsService(Calls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
-        reading = asyncio.ensure_future(service._read(Context(), view, reader(1, []), EVERYTHING, inline=False))  # type: ignore[arg-type]
+        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        reading = asyncio.ensure_future(
+            service._run_read(FakeContext(), view, make_reader(1, []), EVERYTHING, inline=False)
+        )  # type: ignore[arg-type]
         await asyncio.sleep(0)
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -109,16 +116,16 @@ async def test_a_read_that_was_given_up_before_it_began_closes_its_view() -> Non
         free.set()
 
 
-async def test_a_few_large_answers_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "PATIENCE_S", 0.05)
-    contexts = [Context() for _ in range(LARGE_ANSWERS + 1)]
+async def test_concurrent_large_responses_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(records, "SLOT_TIMEOUT_S", 0.05)
+    contexts = [FakeContext() for _ in range(LARGE_RESPONSES + 1)]
     with ThreadPoolExecutor(1) as threads:
-        service = RecordsService(Calls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
+        service = RecordsService(FakeClientCalls(), None, None, threads, ClientLatencies(), scan_stall_s=1.0)  # type: ignore[arg-type]
 
-        async def read(context: Context) -> int:
-            view = View()
+        async def read(context: FakeContext) -> int:
+            view = FakeView()
             try:
-                return await service._read(context, view, reader(1, []), EVERYTHING, inline=False)  # type: ignore[arg-type]
+                return await service._run_read(context, view, make_reader(1, []), EVERYTHING, inline=False)  # type: ignore[arg-type]
             finally:
                 assert view.closed == 1
 
@@ -131,32 +138,32 @@ async def test_a_few_large_answers_at_a_time(monkeypatch: pytest.MonkeyPatch) ->
         await read(contexts[-1])
 
 
-async def test_a_scan_that_nobody_reads_is_ended() -> None:
-    view = View()
+async def test_stalled_scan_is_aborted() -> None:
+    view = FakeView()
     with ThreadPoolExecutor(2) as threads, pytest.raises(ScanStalled):
-        await stream(Context(), view, (number for number in range(5)), threads, 0.02)  # type: ignore[arg-type]
+        await stream_messages(FakeContext(), view, (number for number in range(5)), threads, 0.02)  # type: ignore[arg-type]
     assert view.closed == 1
 
 
-class State:
+class FakeState:
     index = 5
 
 
 @pytest.fixture
-def state() -> State:
-    return State()
+def state() -> FakeState:
+    return FakeState()
 
 
 @pytest.fixture
-def indexes(state: State) -> AppliedIndexes:
-    return AppliedIndexes(lambda: state.index)
+def indexes(state: FakeState) -> AppliedIndexWaiter:
+    return AppliedIndexWaiter(lambda: state.index)
 
 
-async def test_what_is_applied_is_not_waited_for(indexes: AppliedIndexes) -> None:
+async def test_wait_for_applied_index_returns_at_once(indexes: AppliedIndexWaiter) -> None:
     await indexes.wait(5, 0.0)
 
 
-async def test_each_goes_on_with_its_index(indexes: AppliedIndexes, state: State) -> None:
+async def test_each_reader_wakes_at_its_index(indexes: AppliedIndexWaiter, state: FakeState) -> None:
     waiting = {index: asyncio.create_task(indexes.wait(index, 10)) for index in (9, 6, 8, 7)}
     for index in (6, 7, 8, 9):
         await asyncio.sleep(0.02)
@@ -170,13 +177,13 @@ async def test_each_goes_on_with_its_index(indexes: AppliedIndexes, state: State
     await again
 
 
-async def test_an_index_that_does_not_come(indexes: AppliedIndexes) -> None:
+async def test_wait_for_unapplied_index_times_out(indexes: AppliedIndexWaiter) -> None:
     with pytest.raises(DeadlineExceeded, match="log index 1000000"):
         await indexes.wait(1_000_000, 0.02)
     assert not indexes._waiting
 
 
-async def test_a_reader_who_goes_away_is_not_kept(indexes: AppliedIndexes, state: State) -> None:
+async def test_cancelled_reader_is_removed(indexes: AppliedIndexWaiter, state: FakeState) -> None:
     gone, stays = (asyncio.create_task(indexes.wait(index, 10)) for index in (7, 6))
     await asyncio.sleep(0)
     gone.cancel()

@@ -12,16 +12,16 @@ import pytest
 from nodes.service import snapshots
 from nodes.service.snapshots import SnapshotRunner
 from quiesce.errors import NodeCannotWrite
-from quiesce.repository import open_repository
-from quiesce.repository.keys import create_repository, generate_key
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys import create_repository, generate_key
 
 
 def runner() -> SnapshotRunner:
     unused: Any = None
-    return SnapshotRunner(node_id=7, cluster_id="c", data=unused, held=unused, rate=unused, on_damage=unused)
+    return SnapshotRunner(node_id=7, cluster_id="c", data=unused, own_lease=unused, rate=unused, on_damage=unused)
 
 
-async def test_the_error_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     open_repository(tmp_path / "good", create=True)
     await runner().check_repository(str(tmp_path / "good"))
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
@@ -36,7 +36,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responds = threading.Event()
-    monkeypatch.setattr(snapshots, "_trial_write", lambda *_: responds.wait(30) and None)
+    monkeypatch.setattr(snapshots, "_try_repository_write", lambda *_: responds.wait(30) and None)
     node = runner()
     first = asyncio.create_task(node.check_repository(str(tmp_path)))
     await asyncio.sleep(0)

@@ -8,13 +8,19 @@ from pathlib import Path
 import grpc
 import pytest
 
-from nodes.restore_mode import RestoringService, restored_identity
-from nodes.service.databases import fitted
-from nodes.service.records import MESSAGE_BYTES, MESSAGE_RECORDS, scan_messages, stream
-from nodes.service.requests import CLUSTER_ID_KEY, LONGEST_WAIT_S, ClientCalls, start_refusing, time_left
-from nodes.service.serving import CaughtUp, LeaseTaken, Serving, ServingGate
+from nodes.restore_mode import RestoringService, parse_restore_identity
+from nodes.service.databases import strip_definition_if_too_large
+from nodes.service.records import MESSAGE_BYTES, MESSAGE_RECORDS, generate_scan_responses, stream_messages
+from nodes.service.requests import (
+    CLUSTER_ID_KEY,
+    MAX_WAIT_S,
+    ClientCalls,
+    get_remaining_timeout_s,
+    start_rejecting_server,
+)
+from nodes.service.serving import CaughtUp, GateState, LeaseGranted, ServingGate
 from nodes.store.keys import RECORD, RECORD_HEADER
-from nodes.store.view import pack
+from nodes.store.view import pack_record_range
 from nodes.worker.process import SNAPSHOT, WorkerProcess
 from quiesce import __version__
 from quiesce.errors import (
@@ -30,15 +36,15 @@ from quiesce.errors import (
     SnapshotWorkerFailed,
     WrongCluster,
 )
-from quiesce.rpc import error_of, open_channel, open_server
+from quiesce.rpc import from_rpc_error, open_channel, open_server
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
-from tests.simulation.engine import Rows, Table
+from tests.simulation.engine import SimulatedIterator, Table
 from tests.waiting import until
 
 REQUEST = record_pb2.OpenSessionRequest()
 
 
-class Context:
+class FakeContext:
     def __init__(self, remaining=None, **metadata):
         self.remaining = remaining
         self.metadata = tuple(metadata.items())
@@ -64,7 +70,7 @@ def make_calls(*, leader=True, caught_up=True, max_scans=1, on_damage=lambda _: 
     calls = ClientCalls(
         node_id=2,
         cluster_id="x",
-        others=lambda: "a:1, c:3",
+        other_addresses=lambda: "a:1, c:3",
         gate=gate,
         has_leader=lambda: leader,
         on_damage=on_damage,
@@ -73,101 +79,101 @@ def make_calls(*, leader=True, caught_up=True, max_scans=1, on_damage=lambda _: 
     return calls, gate
 
 
-def test_the_deadline_of_a_call_is_the_callers_up_to_a_limit():
-    assert time_left(Context()) == LONGEST_WAIT_S
-    assert time_left(Context(remaining=2.5)) == 2.5
-    assert time_left(Context(remaining=60)) == LONGEST_WAIT_S
-    assert time_left(Context(remaining=-1)) == 0
+def test_call_timeout_is_callers_deadline_up_to_limit():
+    assert get_remaining_timeout_s(FakeContext()) == MAX_WAIT_S
+    assert get_remaining_timeout_s(FakeContext(remaining=2.5)) == 2.5
+    assert get_remaining_timeout_s(FakeContext(remaining=60)) == MAX_WAIT_S
+    assert get_remaining_timeout_s(FakeContext(remaining=-1)) == 0
 
 
 @pytest.mark.parametrize("error", [DamagedStore(path="p", detail="d"), DiskFailed(operation="reading", path="p")])
-async def test_a_read_that_meets_damage_is_sent_elsewhere_and_the_node_is_told(error):
+async def test_read_that_hits_damage_is_redirected_and_reports_it(error):
     told = []
     calls, gate = make_calls(on_damage=told.append)
     with pytest.raises(OutOfService, match=r"disk error: .*Ask a:1, c:3"):
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             raise error
     assert told == [error]
-    assert gate.running == 0
+    assert gate.running_reads == 0
 
 
-async def test_a_call_for_another_cluster():
+async def test_call_for_another_cluster_is_refused():
     calls, _ = make_calls()
     assert CLUSTER_ID_KEY == "quiesce-cluster-id"
-    async with calls.read(Context(quiesce_cluster_id="x")):
+    async with calls.admit_read(FakeContext(quiesce_cluster_id="x")):
         pass
     with pytest.raises(WrongCluster, match="y"):
-        async with calls.read(Context(quiesce_cluster_id="y")):
+        async with calls.admit_read(FakeContext(quiesce_cluster_id="y")):
             pass
     with pytest.raises(WrongCluster):
-        calls.change(Context(quiesce_cluster_id="y"), REQUEST)
+        calls.change(FakeContext(quiesce_cluster_id="y"), REQUEST)
 
 
-async def test_too_many_scans_leave_room_for_reads():
+async def test_scan_limit_does_not_block_reads():
     calls, gate = make_calls(max_scans=1)
-    async with calls.scan(Context()):
+    async with calls.admit_scan(FakeContext()):
         with pytest.raises(Overloaded):
-            async with calls.scan(Context()):
+            async with calls.admit_scan(FakeContext()):
                 pass
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             pass
-    assert (len(calls.scans), gate.running) == (0, 0)
+    assert (len(calls.scans), gate.running_reads) == (0, 0)
 
 
-async def test_out_of_rotation_reads_are_sent_elsewhere_and_changes_go_on():
+async def test_drained_node_redirects_reads_and_accepts_changes():
     calls, gate = make_calls()
-    gate.step(LeaseTaken(5, "backup, for me"))
+    gate.step(LeaseGranted(5, "backup, for me"))
     with pytest.raises(OutOfService, match=r"backup, for me.*a:1, c:3"):
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             pass
-    assert calls.change(Context(remaining=2.5), REQUEST) == 2.5
+    assert calls.change(FakeContext(remaining=2.5), REQUEST) == 2.5
 
 
 def test_a_change_with_an_unknown_field_is_refused():
     calls, _ = make_calls()
     newer = record_pb2.OpenSessionRequest.FromString(b"\x98\x06\x01")
     with pytest.raises(InvalidRequest, match="OpenSessionRequest has an unknown field with number 99"):
-        calls.change(Context(), newer)
+        calls.change(FakeContext(), newer)
 
 
-async def test_before_it_has_caught_up_it_says_why():
+async def test_catching_up_node_refuses_reads_with_reason():
     calls, _ = make_calls(caught_up=False, leader=False)
     with pytest.raises(NoLeader):
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             pass
     calls, _ = make_calls(caught_up=False)
     with pytest.raises(OutOfService, match="catching up"):
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             pass
 
 
-async def test_a_cut_read_ends_with_a_retryable_error():
+async def test_cancelled_read_ends_with_retryable_error():
     calls, gate = make_calls()
 
     async def read():
-        async with calls.read(Context()):
+        async with calls.admit_read(FakeContext()):
             await asyncio.sleep(60)
 
     reading = asyncio.create_task(read())
     await asyncio.sleep(0)
-    gate.step(LeaseTaken(5, "backup"))
-    assert gate.state is Serving.DRAINING
-    calls.cut_reads()
+    gate.step(LeaseGranted(5, "backup"))
+    assert gate.state is GateState.DRAINING
+    calls.cancel_reads()
     with pytest.raises(OutOfService):
         await reading
-    assert gate.state is Serving.DRAINED
+    assert gate.state is GateState.DRAINED
 
 
 async def test_errors_of_a_read_pass_through():
     calls, gate = make_calls()
     for error in (TimeoutError, NoLeader, ValueError):
         with pytest.raises(error):
-            async with calls.read(Context()):
+            async with calls.admit_read(FakeContext()):
                 raise error
-    assert gate.running == 0
+    assert gate.running_reads == 0
 
 
-class View:
+class FakeView:
     """Clusters of records by size of body."""
 
     index = 42
@@ -180,9 +186,9 @@ class View:
         sizes = enumerate(self.clusters[cluster])
         rows = {RECORD.pack(7, cluster, place): RECORD_HEADER.pack(1, 1) + bytes(size) for place, size in sizes}
         begin = RECORD.pack(7, cluster, 0 if after is None else after + 1)
-        return pack(Rows(Table(rows, 0)), begin, b"\xff", Path("store"), limit)
+        return pack_record_range(SimulatedIterator(Table(rows, 0)), begin, b"\xff", Path("store"), limit)
 
-    def class_clusters(self, _database, _name):
+    def list_class_clusters(self, _database, _name):
         return [5, 3]
 
     def close(self):
@@ -193,14 +199,14 @@ class View:
 def scan(clusters, **request):
     database = database_pb2.Database(name="d", clusters=[database_pb2.RecordCluster(id=key) for key in clusters])
     asked = record_pb2.ScanRequest(**{"database": "d", "whole_database": True, **request})
-    return list(map(record_pb2.ScanResponse.FromString, scan_messages(View(clusters), asked, database)))
+    return list(map(record_pb2.ScanResponse.FromString, generate_scan_responses(FakeView(clusters), asked, database)))
 
 
-def places(messages):
+def list_rids(messages):
     return [(record.cluster, record.position) for message in messages for record in message.records]
 
 
-def test_a_scan_is_cut_into_messages_by_count_and_by_bytes():
+def test_scan_is_split_into_messages_by_count_and_bytes():
     messages = scan({3: [10] * (2 * MESSAGE_RECORDS + 500)})
     assert [len(message.records) for message in messages] == [MESSAGE_RECORDS, MESSAGE_RECORDS, 500]
     assert [message.HasField("database") for message in messages] == [True, False, False]
@@ -219,11 +225,13 @@ def test_messages_of_a_scan_are_no_larger_than_the_request_allows():
         scan({3: [10, 4_000]}, max_response_bytes=4_000)
 
 
-def test_an_answer_to_a_change_has_no_definition_that_is_too_large():
+def test_change_response_omits_oversized_definition():
     clusters = [database_pb2.RecordCluster(id=number, name="x" * 40) for number in range(100)]
     database = database_pb2.Database(name="d", id=7, state=1, clusters=clusters, changed_at=9, request_id="r")
-    assert fitted(database, 5_000) == database
-    assert fitted(database, 4_000) == database_pb2.Database(name="d", id=7, state=1, changed_at=9, request_id="r")
+    assert strip_definition_if_too_large(database, 5_000) == database
+    assert strip_definition_if_too_large(database, 4_000) == database_pb2.Database(
+        name="d", id=7, state=1, changed_at=9, request_id="r"
+    )
 
 
 def test_a_scan_leaves_out_a_definition_that_is_too_large_for_its_first_message():
@@ -233,27 +241,27 @@ def test_a_scan_leaves_out_a_definition_that_is_too_large_for_its_first_message(
     assert (message.database.name, len(message.database.clusters)) == ("d", 0)
 
 
-def test_a_scan_of_nothing_still_answers():
+def test_empty_scan_sends_one_message():
     (message,) = scan({3: []})
     assert message.database.name == "d"
     assert not message.records
 
 
-def test_targets_order_limits_and_going_on():
+def test_scan_targets_order_limit_and_resume():
     clusters = {5: [1] * 3, 3: [1] * 2}
     everything = [(3, 0), (3, 1), (5, 0), (5, 1), (5, 2)]
-    assert places(scan(clusters)) == everything
-    assert places(scan(clusters, class_name="C")) == everything
-    assert places(scan(clusters, cluster=5)) == everything[2:]
+    assert list_rids(scan(clusters)) == everything
+    assert list_rids(scan(clusters, class_name="C")) == everything
+    assert list_rids(scan(clusters, cluster=5)) == everything[2:]
     for limit in range(1, 6):
-        assert places(scan(clusters, limit=limit)) == everything[:limit]
+        assert list_rids(scan(clusters, limit=limit)) == everything[:limit]
     for at, (cluster, position) in enumerate(everything):
         after = record_pb2.RecordId(cluster=cluster, position=position)
-        assert places(scan(clusters, after=after)) == everything[at + 1 :]
+        assert list_rids(scan(clusters, after=after)) == everything[at + 1 :]
 
 
 async def test_a_stream_waits_for_its_caller_and_closes_the_view():
-    view, context, made = View({}), Context(), []
+    view, context, made = FakeView({}), FakeContext(), []
     context.hold = asyncio.Event()
 
     def messages():
@@ -262,7 +270,7 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
             yield number
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream(context, view, messages(), threads, 5.0))
+        streaming = asyncio.create_task(stream_messages(context, view, messages(), threads, 5.0))
         await asyncio.sleep(0.05)
         assert len(made) <= 2, "made no more than one message ahead"
         context.hold.set()
@@ -272,7 +280,7 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
 
 
 async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it():
-    view, context, closed_inside = View({}), Context(), []
+    view, context, closed_inside = FakeView({}), FakeContext(), []
 
     entered, may_return = threading.Event(), threading.Event()
 
@@ -283,7 +291,7 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
         yield 0
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream(context, view, messages(), threads, 5.0))
+        streaming = asyncio.create_task(stream_messages(context, view, messages(), threads, 5.0))
         await until(entered.is_set)
         streaming.cancel()
         # The task handles its cancellation while the thread is still in the view.
@@ -299,21 +307,21 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
     ("running", "detail"),
     [(__version__, "(?!.* was installed)"), ("0.0.1", f"{__version__} was installed.* so restart the node;")],
 )
-async def test_a_worker_that_fails_is_told_of_with_its_last_words(monkeypatch, running, detail):
+async def test_failed_worker_error_has_its_last_log_line(monkeypatch, running, detail):
     monkeypatch.setattr("nodes.worker.process.__version__", running)
     worker = await WorkerProcess.start(2, ["--nonsense"], SNAPSHOT)
     with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 ended with code 2: {detail}.*required"):
-        async for _ in worker.progress():
+        async for _ in worker.iter_reports():
             pass
 
 
-async def test_a_worker_that_is_killed_says_what_for():
+async def test_killed_worker_reports_the_reason():
     worker = await WorkerProcess.start(2, ["--help"], SNAPSHOT)
     worker.kill(LeaseLost(epoch=7))
     with pytest.raises(LeaseLost):
-        async for _ in worker.progress():
+        async for _ in worker.iter_reports():
             pass
-    await worker.ended()
+    await worker.wait_terminated()
 
 
 def restore_request(**more):
@@ -336,14 +344,14 @@ def restore_request(**more):
         {"members": [node_pb2.Member(node_id=2, address="h:1"), node_pb2.Member(node_id=1, address="h:1")]},
     ],
 )
-def test_who_a_restored_node_is(wrong):
-    identity = restored_identity(2, restore_request())
+def test_identity_of_restored_node(wrong):
+    identity = parse_restore_identity(2, restore_request())
     assert (identity.cluster_id, identity.members) == ("c", {1: "h:1", 2: "h:2"})
     with pytest.raises(InvalidRequest):
-        restored_identity(2, restore_request(**wrong))
+        parse_restore_identity(2, restore_request(**wrong))
 
 
-async def test_a_node_in_waiting(tmp_path):
+async def test_node_awaiting_restore(tmp_path):
     loaded = []
 
     def load(identity, request, progress):
@@ -356,7 +364,7 @@ async def test_a_node_in_waiting(tmp_path):
     port = server.listen()
     service = RestoringService(node_id=2, address="h:2", data=tmp_path, version="1", load=load, started_ms=5)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_refusing(server, AwaitingRestore(node_id=2))
+    await start_rejecting_server(server, AwaitingRestore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
         node, records = node_pb2_grpc.NodeStub(channel), record_pb2_grpc.RecordsStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
@@ -368,10 +376,10 @@ async def test_a_node_in_waiting(tmp_path):
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call
-            assert isinstance(error_of(caught.value, addresses=""), AwaitingRestore)
+            assert isinstance(from_rpc_error(caught.value, addresses=""), AwaitingRestore)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await node.Restore(restore_request(snapshot_id="bad")).read()
-        assert isinstance(error_of(caught.value, addresses=""), NoLeader)
+        assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
         reports = [report async for report in node.Restore(restore_request())]
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)
         assert await asyncio.wait_for(service.restored, 1) == loaded[0]

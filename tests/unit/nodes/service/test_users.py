@@ -9,12 +9,10 @@ from typing import Any, cast
 import pytest
 
 from nodes.service import users
-from nodes.service.databases import seen_by
-from nodes.service.requests import Reads
-from nodes.service.users import LogInLimit, UsersService
+from nodes.service.databases import filter_visible_databases
+from nodes.service.requests import ViewProvider
+from nodes.service.users import LogInLimiter, UsersService
 from quiesce.errors import LogInFailed, SessionExpired, TooManyLogIns
-from quiesce.rpc.access import ALL, CALLER, Caller
-from quiesce.system import SYSTEM
 from quiesce.v1.access_pb2 import (
     ROLE_BACKUP,
     ROLE_READER,
@@ -25,6 +23,8 @@ from quiesce.v1.access_pb2 import (
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import ALL_RIGHTS, CALLER, Caller
 from tests.unit.nodes.state.entries import Replica, command
 
 
@@ -35,10 +35,10 @@ def change(name: str, expected: int, *, delete: bool = False, locked: bool = Fal
 
 def test_a_change_of_an_account_that_has_changed_is_refused(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(change("ada", 0))
+    replica.apply_ok(change("ada", 0))
     version = replica.state.store.state.accounts["ada"].version
     assert version == replica.state.applied[0]
-    assert replica.refused(change("ada", 0))[0] == "USER_CHANGED"
+    assert replica.apply_refused(change("ada", 0))[0] == "USER_CHANGED"
     # Two changes in one entry: the second one has not seen the first.
     first, second = replica(change("ada", version, locked=True), change("ada", version))
     assert (first.HasField("done"), second.failure.reason) == (True, "USER_CHANGED")
@@ -47,31 +47,31 @@ def test_a_change_of_an_account_that_has_changed_is_refused(tmp_path: Path) -> N
 
 def test_accounts_survive_a_restart_and_a_deleted_one_does_not_return(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(change("ada", 0))
-    replica.ok(change("bob", 0))
-    replica.ok(change("ada", replica.state.store.state.accounts["ada"].version, delete=True))
+    replica.apply_ok(change("ada", 0))
+    replica.apply_ok(change("bob", 0))
+    replica.apply_ok(change("ada", replica.state.store.state.accounts["ada"].version, delete=True))
     replica.state.close()
     again = Replica(tmp_path)
     assert list(again.state.store.state.accounts) == ["bob"]
 
 
-class Leader:
+class FakeLeader:
     """The calls and the proposals of a node that leads."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
-    def check_cluster(self, _: object) -> None:
+    def check_cluster_id(self, _: object) -> None:
         pass
 
-    def check_write(self) -> None:
+    def check_accepts_writes(self) -> None:
         pass
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
-        self._replica.ok(command(change_account=change_account))
+        self._replica.apply_ok(command(change_account=change_account))
 
 
-class Call:
+class FakeContext:
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50000"
 
@@ -79,21 +79,21 @@ class Call:
         return 5.0
 
 
-async def test_an_old_password_is_worth_nothing_if_it_changes_while_it_is_checked(
+async def test_old_password_is_rejected_if_changed_during_verification(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(tmp_path)
-    replica.ok(change("ada", 0))
+    replica.apply_ok(change("ada", 0))
 
     def matches(*_: object) -> bool:
         # The administrator is faster.
-        replica.ok(command(change_account={"account": account, "expected_version": account.version}))
+        replica.apply_ok(command(change_account={"account": account, "expected_version": account.version}))
         return True
 
-    monkeypatch.setattr(users, "_matches", matches)
-    leader: Any = Leader(replica)
-    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", Call())
-    CALLER.set(Caller("ada", ALL))
+    monkeypatch.setattr(users, "_verify_password", matches)
+    leader: Any = FakeLeader(replica)
+    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    CALLER.set(Caller("ada", ALL_RIGHTS))
     for number, call in enumerate((service.LogIn, service.SetPassword)):
         account = Account()
         account.CopyFrom(replica.state.store.state.accounts["ada"])
@@ -107,20 +107,20 @@ async def test_an_old_password_is_worth_nothing_if_it_changes_while_it_is_checke
 
 async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:
     replica, nothing = Replica(tmp_path), cast("Any", None)
-    reads = Reads(nothing, replica.state)
+    reads = ViewProvider(nothing, replica.state)
     opened = [
-        replica.ok(command(open_session=OpenSessionRequest(client=client)))[0].open_session.session_id
+        replica.apply_ok(command(open_session=OpenSessionRequest(client=client)))[0].open_session.session_id
         for client in ("ada\nshop", "of an earlier version")
     ]
     replica.reopen()
     for name in ("ada", "bob"):
-        CALLER.set(Caller(name, ALL))
-        reads.check_session(WriteRequest(session_id=opened[1]))
-        reads.check_session(WriteRequest())
+        CALLER.set(Caller(name, ALL_RIGHTS))
+        reads.check_session_owner(WriteRequest(session_id=opened[1]))
+        reads.check_session_owner(WriteRequest())
     with pytest.raises(SessionExpired):
-        reads.check_session(WriteRequest(session_id=opened[0]))
-    CALLER.set(Caller("ada", ALL))
-    reads.check_session(WriteRequest(session_id=opened[0]))
+        reads.check_session_owner(WriteRequest(session_id=opened[0]))
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    reads.check_session_owner(WriteRequest(session_id=opened[0]))
 
 
 def test_a_list_has_only_the_databases_of_the_caller() -> None:
@@ -130,28 +130,32 @@ def test_a_list_has_only_the_databases_of_the_caller() -> None:
     ]
 
     def seen(*roles: Any, only: tuple[str, ...] = ()) -> dict[str, int]:
-        caller = Caller.of(User(name="ada", roles=roles, databases=only))
-        return {database.name: len(database.classes) for database in seen_by(caller, databases)}
+        caller = Caller.from_user(User(name="ada", roles=roles, databases=only))
+        return {database.name: len(database.classes) for database in filter_visible_databases(caller, databases)}
 
     assert seen() == {}
     assert seen(ROLE_READER) == {"a": 1, "b": 1}
     assert seen(ROLE_READER, only=("b",)) == {"b": 1}
     assert seen(ROLE_BACKUP) == {"a": 0, "b": 0}
     # Who watches the cluster sees how much there is, but not what.
-    backup = Caller.of(User(name="ada", roles=[ROLE_BACKUP]))
-    assert list(seen_by(backup, databases)[0].clusters) == [RecordCluster(id=9, records=70)]
-    assert len(seen_by(Caller("coordinator", ALL), databases)) == len(seen_by(None, databases)) == 3
+    backup = Caller.from_user(User(name="ada", roles=[ROLE_BACKUP]))
+    assert list(filter_visible_databases(backup, databases)[0].clusters) == [RecordCluster(id=9, records=70)]
+    assert (
+        len(filter_visible_databases(Caller("coordinator", ALL_RIGHTS), databases))
+        == len(filter_visible_databases(None, databases))
+        == 3
+    )
 
 
 async def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
     now = 0.0
-    limit = LogInLimit(lambda: now)
+    limit = LogInLimiter(lambda: now)
 
     async def attempt(*, succeeds: bool) -> None:
-        async with limit.attempt("ada", "a") as log_in:
+        async with limit.admit_attempt("ada", "a") as log_in:
             log_in.succeeded = succeeds
 
-    for _ in range(users._FREE_FAILURES):
+    for _ in range(users._FAILURES_WITHOUT_DELAY):
         await attempt(succeeds=False)
     waits = []
     for _ in range(8):
@@ -162,19 +166,19 @@ async def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
         now += waits[-1] + 1
     assert waits == [2, 4, 8, 16, 32, 60, 60, 60]
     # Another address is not delayed, and a success forgets the failures.
-    async with limit.attempt("ada", "b") as log_in:
+    async with limit.admit_attempt("ada", "b") as log_in:
         log_in.succeeded = True
     await attempt(succeeds=True)
     await attempt(succeeds=False)
     await attempt(succeeds=True)
 
 
-async def test_few_passwords_are_checked_at_the_same_time() -> None:
-    limit, running, most, release = LogInLimit(lambda: 0.0), 0, 0, asyncio.Event()
+async def test_concurrent_password_checks_are_limited() -> None:
+    limit, running, most, release = LogInLimiter(lambda: 0.0), 0, 0, asyncio.Event()
 
     async def attempt(number: int) -> None:
         nonlocal running, most
-        async with limit.attempt(f"user{number}", "flood" if number < 20 else "other"):
+        async with limit.admit_attempt(f"user{number}", "flood" if number < 20 else "other"):
             running += 1
             most = max(most, running)
             await release.wait()
@@ -184,7 +188,7 @@ async def test_few_passwords_are_checked_at_the_same_time() -> None:
     await asyncio.sleep(0)
     release.set()
     results = await asyncio.gather(*attempts, return_exceptions=True)
-    assert most == users._LOG_INS_AT_ONCE
-    assert sum(isinstance(result, TooManyLogIns) for result in results) == 30 - users._LOG_INS_WAITING
+    assert most == users._MAX_CONCURRENT_LOG_INS
+    assert sum(isinstance(result, TooManyLogIns) for result in results) == 30 - users._MAX_WAITING_LOG_INS
     # One address cannot keep the others out.
-    assert sum(result is None for result in results[20:]) == users._LOG_INS_WAITING - users._LOG_INS_OF_ONE_ADDRESS
+    assert sum(result is None for result in results[20:]) == users._MAX_WAITING_LOG_INS - users._MAX_LOG_INS_PER_ADDRESS

@@ -6,24 +6,24 @@ from typing import Any
 import pytest
 
 from nodes.service.databases import DatabasesService
-from nodes.service.records import RecordsService, check_scan
+from nodes.service.records import RecordsService, validate_scan_request
 from nodes.service.validation import (
-    builds_in_steps,
-    check_alter,
-    check_get,
-    check_index_keys,
-    check_lookup,
-    check_write,
-    may_be_too_heavy,
+    check_index_key_bytes,
+    may_exceed_index_key_limit,
+    needs_stepwise_index_build,
+    validate_alter_request,
+    validate_and_encode_write,
+    validate_get_request,
+    validate_lookup_request,
 )
 from nodes.store.schema import DatabaseSchema
 from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, RecordTooLarge
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEXED_AT_ONCE, RECORD_BYTES
-from quiesce.rpc.measurements import ClientLatencies
-from quiesce.schema_changes import change_schema, new_database
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.record_pb2 import Operation, WriteRequest
+from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.server.measurements import ClientLatencies
 from tests.unit.nodes.state.entries import alter, body, create, create_in, delete, fill, new_class, new_index, update
 
 BLOB = record_pb2.RECORD_KIND_BLOB
@@ -44,13 +44,13 @@ def fill_blobs(*sizes):
     )
 
 
-def test_a_write_within_the_limits():
-    check_write(write(fill_blobs(RECORD_BYTES, BATCH_BYTES - RECORD_BYTES)))
-    check_write(write(fill_blobs(*[1] * (BATCH_OPERATIONS - 1)), create_blob()))
-    check_write(write(create_blob(RECORD_BYTES), create_blob(BATCH_BYTES - RECORD_BYTES)))
-    check_write(write(*[create_blob()] * BATCH_OPERATIONS))
-    check_write(write(create_blob(), session_id=5, sequence=1))
-    check_write(write(session_id=5, sequence=1))
+def test_write_within_limits_is_accepted():
+    validate_and_encode_write(write(fill_blobs(RECORD_BYTES, BATCH_BYTES - RECORD_BYTES)))
+    validate_and_encode_write(write(fill_blobs(*[1] * (BATCH_OPERATIONS - 1)), create_blob()))
+    validate_and_encode_write(write(create_blob(RECORD_BYTES), create_blob(BATCH_BYTES - RECORD_BYTES)))
+    validate_and_encode_write(write(*[create_blob()] * BATCH_OPERATIONS))
+    validate_and_encode_write(write(create_blob(), session_id=5, sequence=1))
+    validate_and_encode_write(write(session_id=5, sequence=1))
 
 
 @pytest.mark.parametrize(
@@ -79,28 +79,28 @@ def test_a_write_within_the_limits():
         (record_pb2.WriteRequest(operations=[create_blob()]), InvalidRequest),
     ],
 )
-def test_a_write_beyond_them(request_, error):
+def test_write_beyond_limits_is_refused(request_, error):
     with pytest.raises(error):
-        check_write(request_)
+        validate_and_encode_write(request_)
 
 
-def test_reads_beyond_the_limits():
+def test_reads_beyond_limits_are_refused():
     with pytest.raises(BatchTooLarge):
-        check_get(record_pb2.GetRequest(database="d", ids=[record_pb2.RecordId()] * (GET_IDS + 1)))
+        validate_get_request(record_pb2.GetRequest(database="d", ids=[record_pb2.RecordId()] * (GET_IDS + 1)))
     with pytest.raises(BatchTooLarge):
-        check_lookup(record_pb2.LookupRequest(database="d", index_name="i", keys=[b"[1]"] * (GET_IDS + 1)))
+        validate_lookup_request(record_pb2.LookupRequest(database="d", index_name="i", keys=[b"[1]"] * (GET_IDS + 1)))
     with pytest.raises(InvalidRequest, match="index"):
-        check_lookup(record_pb2.LookupRequest(database="d"))
+        validate_lookup_request(record_pb2.LookupRequest(database="d"))
     with pytest.raises(InvalidRequest, match="must select"):
-        check_scan(record_pb2.ScanRequest(database="d"))
+        validate_scan_request(record_pb2.ScanRequest(database="d"))
     with pytest.raises(InvalidRequest, match="database"):
-        check_scan(record_pb2.ScanRequest(whole_database=True))
+        validate_scan_request(record_pb2.ScanRequest(whole_database=True))
 
 
 ITEMS = db.IndexField.BY_ITEM
 
 
-def schema_with(count: int, **field: Any) -> DatabaseSchema:
+def make_schema(count: int, **field: Any) -> DatabaseSchema:
     """Return a schema with class A in cluster 6, and that many indexes on its field k."""
     indexes = [
         db.SchemaChange(
@@ -110,15 +110,15 @@ def schema_with(count: int, **field: Any) -> DatabaseSchema:
         )
         for n in range(count)
     ]
-    empty = new_database("people", 1, importing=False).message
+    empty = build_new_database("people", 1, importing=False).message
     changes = alter(new_class("A", cluster_ids=[]), *indexes).alter_schema.changes
     return DatabaseSchema(change_schema(empty, changes, next_cluster=6, next_index=1).message)
 
 
 def check(schema: DatabaseSchema, *operations: Operation) -> None:
     request = WriteRequest(database="people", operations=operations)
-    if may_be_too_heavy(schema, request):
-        check_index_keys(schema, request)
+    if may_exceed_index_key_limit(schema, request):
+        check_index_key_bytes(schema, request)
 
 
 A = b'{"@class":"A"}'
@@ -136,19 +136,19 @@ A = b'{"@class":"A"}'
     ids=["creates", "creates in a cluster", "updates", "deletes", "a fill"],
 )
 def test_a_thousand_records_with_a_thousand_indexes_are_too_many(operations: list[Operation]) -> None:
-    schema = schema_with(1_000)
+    schema = make_schema(1_000)
     with pytest.raises(BatchTooLarge, match="index keys"):
         check(schema, *operations)
     check(schema, *operations[:0], *[create("A", k=n) for n in range(500)])
 
 
 def test_a_full_batch_fits_into_a_class_with_tens_of_indexes() -> None:
-    check(schema_with(50), *[create("A", k=n) for n in range(BATCH_OPERATIONS)])
-    check(schema_with(30), *[update(6, n, A) for n in range(BATCH_OPERATIONS)])
+    check(make_schema(50), *[create("A", k=n) for n in range(BATCH_OPERATIONS)])
+    check(make_schema(30), *[update(6, n, A) for n in range(BATCH_OPERATIONS)])
 
 
-def test_items_of_lists_count() -> None:
-    schema, items = schema_with(20, by=ITEMS), list(range(60_000))
+def test_list_items_count_toward_index_key_limit() -> None:
+    schema, items = make_schema(20, by=ITEMS), list(range(60_000))
     with pytest.raises(InvalidDocument, match="index keys"):
         check(schema, create("A", k=items))
     with pytest.raises(BatchTooLarge):
@@ -158,34 +158,34 @@ def test_items_of_lists_count() -> None:
 
 
 def test_records_without_a_key_do_not_count() -> None:
-    schema = schema_with(1_000, nulls_ignored=True)
+    schema = make_schema(1_000, nulls_ignored=True)
     check(schema, *[create("A") for _ in range(1_000)])
     with pytest.raises(BatchTooLarge):
         check(schema, *[create("A", k=n) for n in range(1_000)])
 
 
-def test_what_the_state_machine_refuses_is_left_to_it() -> None:
-    check(schema_with(1_000), *[create("B") for _ in range(1_000)], *[create_in(99, A) for _ in range(1_000)])
-    check(schema_with(1_000, by=ITEMS), *[create_in(6, body("A", k="no list")) for _ in range(1_000)])
+def test_invalid_documents_are_left_to_state_machine() -> None:
+    check(make_schema(1_000), *[create("B") for _ in range(1_000)], *[create_in(99, A) for _ in range(1_000)])
+    check(make_schema(1_000, by=ITEMS), *[create_in(6, body("A", k="no list")) for _ in range(1_000)])
 
 
-class View:
+class FakeView:
     """A view of a store in which class A has many records."""
 
     def __init__(self, records: int) -> None:
-        self._schema = schema_with(0)
+        self._schema = make_schema(0)
         self._database = db.Database()
         self._database.CopyFrom(self._schema.message)
         for cluster in self._database.clusters:
             cluster.records = records if cluster.id == 6 else 0
 
-    def schema(self, _: str) -> DatabaseSchema:
+    def get_schema(self, _: str) -> DatabaseSchema:
         return self._schema
 
-    def database(self, _: str) -> db.Database:
+    def get_database(self, _: str) -> db.Database:
         return self._database
 
-    def __enter__(self) -> "View":
+    def __enter__(self) -> "FakeView":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -193,10 +193,10 @@ class View:
 
 
 def test_indexes_over_many_records_are_built_in_steps() -> None:
-    view: Any = View(INDEXED_AT_ONCE // 2 + 1)
+    view: Any = FakeView(INDEX_BUILD_BATCH_RECORDS // 2 + 1)
 
     def in_steps(*changes: db.SchemaChange) -> bool:
-        return builds_in_steps(db.AlterSchemaRequest(database="people", changes=changes), view)
+        return needs_stepwise_index_build(db.AlterSchemaRequest(database="people", changes=changes), view)
 
     one, other = new_index("A", "k"), new_index("a", "l")
     assert in_steps(one, other)
@@ -206,12 +206,12 @@ def test_indexes_over_many_records_are_built_in_steps() -> None:
     assert not in_steps(db.SchemaChange(publish_cluster="a"), one, other)
 
 
-class Context:
+class FakeContext:
     def time_remaining(self) -> float:
         return 1.0
 
 
-class Leader:
+class FakeLeader:
     """The calls, reads and proposals of a node that leads."""
 
     def __init__(self, schema: DatabaseSchema, records: int = 0) -> None:
@@ -219,17 +219,17 @@ class Leader:
         self._records = records
         self.proposed: dict[str, Any] = {}
 
-    def change(self, *_: object) -> float:
+    def admit_change(self, *_: object) -> float:
         return 1.0
 
-    def schema(self, _: str) -> DatabaseSchema:
+    def find_schema(self, _: str) -> DatabaseSchema:
         return self._schema
 
-    def check_session(self, _: object) -> None:
+    def check_session_owner(self, _: object) -> None:
         pass
 
-    async def view(self, *_: object) -> View:
-        return View(self._records)
+    async def open_view(self, *_: object) -> FakeView:
+        return FakeView(self._records)
 
     async def propose_writes(self, writes: list[bytes], **_: object) -> list[peer_pb2.Outcome]:
         self.proposed["write"] = writes
@@ -240,24 +240,24 @@ class Leader:
         return peer_pb2.Outcome()
 
 
-async def test_such_a_write_is_not_proposed() -> None:
-    leader: Any = Leader(schema_with(1_000))
+async def test_write_with_too_many_index_keys_is_not_proposed() -> None:
+    leader: Any = FakeLeader(make_schema(1_000))
     with ThreadPoolExecutor(1) as threads:
         service = RecordsService(leader, leader, leader, threads, ClientLatencies(), scan_stall_s=1.0)
         request = WriteRequest(database="people", operations=[create("A", k=n) for n in range(1_000)])
         with pytest.raises(BatchTooLarge):
-            await service.Write(request, Context())
+            await service.Write(request, FakeContext())
         assert not leader.proposed
         del request.operations[100:]
-        await service.Write(request, Context())
+        await service.Write(request, FakeContext())
         assert list(leader.proposed) == ["write"]
 
 
-@pytest.mark.parametrize(("records", "level"), [(INDEXED_AT_ONCE, 0), (INDEXED_AT_ONCE + 1, 1)])
+@pytest.mark.parametrize(("records", "level"), [(INDEX_BUILD_BATCH_RECORDS, 0), (INDEX_BUILD_BATCH_RECORDS + 1, 1)])
 async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, level: int) -> None:
-    leader: Any = Leader(schema_with(0), records=records)
+    leader: Any = FakeLeader(make_schema(0), records=records)
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
-    await DatabasesService(leader, leader, leader).AlterSchema(request, Context())
+    await DatabasesService(leader, leader, leader).AlterSchema(request, FakeContext())
     assert leader.proposed == {"alter_schema": request, "level": level}
 
 
@@ -273,4 +273,4 @@ async def test_only_a_large_index_needs_nodes_that_build_in_steps(records: int, 
 )
 def test_json_that_would_spoil_exports_is_refused(change: dict[str, object]) -> None:
     with pytest.raises(InvalidRequest, match="not the JSON that an export needs"):
-        check_alter(db.AlterSchemaRequest(database="d", changes=[change]))
+        validate_alter_request(db.AlterSchemaRequest(database="d", changes=[change]))

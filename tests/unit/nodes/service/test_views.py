@@ -10,111 +10,117 @@ from pathlib import Path
 import pytest
 
 from nodes.service import views
-from nodes.service.serving import LeaseTaken, Serving
+from nodes.service.serving import GateState, LeaseGranted
 from quiesce.errors import DeadlineExceeded, OutOfService, Overloaded, ScanStalled, UnknownDatabase, ViewClosed
 from quiesce.v1 import record_pb2
-from tests.unit.nodes.service.records_node import IDS, Call, Node
+from tests.unit.nodes.service.records_node import IDS, FakeCallContext, FakeRecordsNode
 from tests.unit.nodes.state.entries import Replica, alter, create, new_class, new_database, new_index, write
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
+async def node(tmp_path: Path) -> AsyncIterator[FakeRecordsNode]:
     replica = Replica(tmp_path / "data")
-    replica.ok(new_database(), alter(new_class("Person"), new_index("Person", "name")))
-    replica.ok(write(create("Person", name="Ada")))
+    replica.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")))
+    replica.apply_ok(write(create("Person", name="Ada")))
     with ThreadPoolExecutor(4) as threads:
-        yield Node(replica, threads)
+        yield FakeRecordsNode(replica, threads)
 
 
-async def ended(holding: asyncio.Task[None]) -> None:
+async def end_view(holding: asyncio.Task[None]) -> None:
     holding.cancel()
     await asyncio.wait({holding})
 
 
-async def test_all_reads_of_a_view_see_one_state(node: Node) -> None:
-    view, holding = await node.open()
-    node.replica.ok(write(create("Person", name="Bob")))
+async def test_all_reads_of_a_view_see_one_state(node: FakeRecordsNode) -> None:
+    view, holding = await node.open_client_view()
+    node.replica.apply_ok(write(create("Person", name="Bob")))
     lookup = record_pb2.LookupRequest(database="people", index_name="Person.name", keys=[b'["Bob"]'], view=view)
-    entries = Call()
+    entries = FakeCallContext()
     await node.service.ScanIndex(
         record_pb2.ScanIndexRequest(database="people", index_name="Person.name", view=view), entries
     )
-    assert len((await node.service.Lookup(lookup, Call())).matches[0].records) == 0
-    assert (await node.count(view), await node.scan(view, Call()), len(entries.written[0].entries)) == (1, 1, 1)
-    assert await node.count() == 2
-    await ended(holding)
+    assert len((await node.service.Lookup(lookup, FakeCallContext())).matches[0].records) == 0
+    assert (
+        await node.count_records(view),
+        await node.scan(view, FakeCallContext()),
+        len(entries.written[0].entries),
+    ) == (1, 1, 1)
+    assert await node.count_records() == 2
+    await end_view(holding)
 
 
-async def test_a_scan_waits_for_the_scan_before_it_in_its_view(node: Node) -> None:
-    view, holding = await node.open()
-    slow = Call(reading=False)
+async def test_a_scan_waits_for_the_scan_before_it_in_its_view(node: FakeRecordsNode) -> None:
+    view, holding = await node.open_client_view()
+    slow = FakeCallContext(reading=False)
     first = asyncio.create_task(node.scan(view, slow))
     await slow.answered.wait()
-    second = asyncio.create_task(node.scan(view, Call()))
+    second = asyncio.create_task(node.scan(view, FakeCallContext()))
     # Records can be read in the meantime, as a query does that follows links.
-    assert await node.count(view) == 1
+    assert await node.count_records(view) == 1
     assert not second.done()
     first.cancel()
     assert await asyncio.wait_for(second, 5) == 1
-    await ended(holding)
+    await end_view(holding)
 
 
-async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: Node) -> None:
-    view, holding = await node.open()
-    slow = Call(reading=False)
+async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: FakeRecordsNode) -> None:
+    view, holding = await node.open_client_view()
+    slow = FakeCallContext(reading=False)
     scanning = asyncio.create_task(node.scan(view, slow))
     await slow.answered.wait()
-    await ended(holding)
-    for read in (scanning, node.count(view)):
+    await end_view(holding)
+    for read in (scanning, node.count_records(view)):
         with pytest.raises(ViewClosed):
             await asyncio.wait_for(read, 5)
-    assert (node.gate.running, len(node.calls.scans)) == (0, 0)
+    assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)
 
 
-async def test_a_view_that_nobody_reads_ends(node: Node) -> None:
+async def test_unused_view_expires(node: FakeRecordsNode) -> None:
     with ThreadPoolExecutor(1) as threads:
-        service = Node(node.replica, threads, stall_s=0.02).service
+        service = FakeRecordsNode(node.replica, threads, stall_s=0.02).service
         with pytest.raises(ScanStalled):
-            await asyncio.wait_for(service.OpenView(record_pb2.OpenViewRequest(database="people"), Call()), 5)
+            await asyncio.wait_for(
+                service.OpenView(record_pb2.OpenViewRequest(database="people"), FakeCallContext()), 5
+            )
 
 
-async def test_a_view_is_used_while_its_node_is_drained_until_reads_are_cut(node: Node) -> None:
-    view, holding = await node.open()
-    node.gate.step(LeaseTaken(7, "backup"))
-    assert node.gate.state is Serving.DRAINING
-    assert await node.count(view) == 1
+async def test_view_is_usable_on_drained_node_until_reads_are_cancelled(node: FakeRecordsNode) -> None:
+    view, holding = await node.open_client_view()
+    node.gate.step(LeaseGranted(7, "backup"))
+    assert node.gate.state is GateState.DRAINING
+    assert await node.count_records(view) == 1
     with pytest.raises(OutOfService):
-        await node.count()
-    node.calls.cut_reads()
+        await node.count_records()
+    node.calls.cancel_reads()
     with pytest.raises(OutOfService):
         await asyncio.wait_for(holding, 5)
-    assert node.gate.state is Serving.DRAINED
+    assert node.gate.state is GateState.DRAINED
     with pytest.raises(ViewClosed):
-        await node.count(view)
+        await node.count_records(view)
 
 
-async def test_views_are_limited_like_scans(node: Node) -> None:
-    _, holding = await node.open()
+async def test_views_are_limited_like_scans(node: FakeRecordsNode) -> None:
+    _, holding = await node.open_client_view()
     with pytest.raises(Overloaded):
-        await node.open()
-    await ended(holding)
-    _, holding = await node.open()
-    await ended(holding)
+        await node.open_client_view()
+    await end_view(holding)
+    _, holding = await node.open_client_view()
+    await end_view(holding)
 
 
-async def test_a_view_belongs_to_its_database(node: Node) -> None:
-    node.replica.ok(new_database("other"))
-    view, holding = await node.open()
+async def test_a_view_belongs_to_its_database(node: FakeRecordsNode) -> None:
+    node.replica.apply_ok(new_database("other"))
+    view, holding = await node.open_client_view()
     request = record_pb2.GetRequest(database="other", ids=IDS, view=view)
     with pytest.raises(ViewClosed):
-        await node.service.Get(request, Call())
-    await ended(holding)
+        await node.service.Get(request, FakeCallContext())
+    await end_view(holding)
 
 
-async def test_a_view_ends_even_if_it_is_in_use(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_view_in_use_expires_at_time_limit(node: FakeRecordsNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(views, "VIEW_S", 0.05)
-    view, holding = await node.open()
-    slow = Call(reading=False)
+    view, holding = await node.open_client_view()
+    slow = FakeCallContext(reading=False)
     scanning = asyncio.create_task(node.scan(view, slow))
     with pytest.raises(DeadlineExceeded):
         await asyncio.wait_for(holding, 5)
@@ -122,15 +128,18 @@ async def test_a_view_ends_even_if_it_is_in_use(node: Node, monkeypatch: pytest.
         await asyncio.wait_for(scanning, 5)
 
 
-async def test_a_client_that_does_not_read_the_answer_gets_no_view(node: Node) -> None:
+async def test_client_that_does_not_read_response_gets_no_view(node: FakeRecordsNode) -> None:
     request = record_pb2.OpenViewRequest(database="people")
     with pytest.raises(ScanStalled):
         await asyncio.wait_for(
-            Node(node.replica, node.threads, stall_s=0.02).service.OpenView(request, Call(reading=False)), 5
+            FakeRecordsNode(node.replica, node.threads, stall_s=0.02).service.OpenView(
+                request, FakeCallContext(reading=False)
+            ),
+            5,
         )
 
 
-async def test_a_view_of_no_database_is_refused(node: Node) -> None:
+async def test_view_of_unknown_database_is_refused(node: FakeRecordsNode) -> None:
     with pytest.raises(UnknownDatabase):
-        await node.service.OpenView(record_pb2.OpenViewRequest(database="other"), Call())
-    assert (node.gate.running, len(node.calls.scans)) == (0, 0)
+        await node.service.OpenView(record_pb2.OpenViewRequest(database="other"), FakeCallContext())
+    assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)

@@ -10,7 +10,7 @@ from nodes.state import ReplicatedState
 from nodes.store import keys
 from nodes.store.engine import FAMILIES
 from nodes.store.store import Store
-from quiesce.errors import NotApplied, from_reason
+from quiesce.errors import NotApplied, build_error_from_reason
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
 
@@ -79,14 +79,14 @@ def alter(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Comma
     return command(alter_schema=db.AlterSchemaRequest(database=database, changes=changes))
 
 
-def in_steps(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Command:
-    """Schema changes whose new indexes are filled by `build` afterwards."""
+def alter_in_steps(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Command:
+    """Schema changes whose new indexes are filled by `build_index_step` afterwards."""
     made = alter(*changes, database=database)
     made.level = 1
     return made
 
 
-def build(index: int = 1, records: int = 1, *, database: int = 1, size: int = 1 << 20) -> peer_pb2.Command:
+def build_index_step(index: int = 1, records: int = 1, *, database: int = 1, size: int = 1 << 20) -> peer_pb2.Command:
     """The next step of a build."""
     step = peer_pb2.BuildIndex(database_id=database, index_id=index, records=records, bytes=size)
     return command(build_index=step, level=1)
@@ -177,7 +177,7 @@ class Replica:
         self.log.append(entry(index, *commands))
         return [outcome for _, outcome in self.state.apply(self.log[-1:])]
 
-    def ok(self, *commands: peer_pb2.Command) -> list[peer_pb2.Outcome]:
+    def apply_ok(self, *commands: peer_pb2.Command) -> list[peer_pb2.Outcome]:
         outcomes = self(*commands)
         assert not [outcome for outcome in outcomes if outcome.HasField("failure")]
         return outcomes
@@ -185,23 +185,23 @@ class Replica:
     def write(self, *operations: record_pb2.Operation, **fields: Any) -> peer_pb2.Outcome:
         return self(write(*operations, **fields))[0]
 
-    def refused(self, *commands: peer_pb2.Command) -> tuple[str, dict[str, str]]:
+    def apply_refused(self, *commands: peer_pb2.Command) -> tuple[str, dict[str, str]]:
         """Apply one entry whose last command must fail; nothing but the clock and the log may change."""
-        before = content(self.state.store)
+        before = dump_store(self.state.store)
         outcome = self(*commands)[-1]
         assert outcome.HasField("failure"), outcome
-        assert content(self.state.store) == before
+        assert dump_store(self.state.store) == before
         reason, fields = outcome.failure.reason, dict(outcome.failure.fields)
         if commands[-1].WhichOneof("command") in CLIENT_COMMANDS and reason not in ABOUT_EARLIER_COPIES:
-            assert isinstance(from_reason(reason, fields), NotApplied)
+            assert isinstance(build_error_from_reason(reason, fields), NotApplied)
         return reason, fields
 
-    def bodies(self, cluster: int, database: str = "people") -> list[bytes]:
-        with self.state.store.view() as view:
+    def read_bodies(self, cluster: int, database: str = "people") -> list[bytes]:
+        with self.state.store.open_view() as view:
             return [record.body for batch in view.scan_cluster(database, cluster) for record in batch]
 
-    def index(self, name: str, database: str = "people") -> list[tuple[bytes, int, int]]:
-        with self.state.store.view() as view:
+    def read_index(self, name: str, database: str = "people") -> list[tuple[bytes, int, int]]:
+        with self.state.store.open_view() as view:
             entries = [entry for batch in view.scan_index(database, name, 2) for entry in batch]
         return [(entry.key, entry.id.cluster, entry.id.position) for entry in entries]
 
@@ -210,14 +210,14 @@ class Replica:
         self.state = ReplicatedState(self.directory, self.node_id)
 
 
-def content(store: Store, *, progress: bool = False) -> dict[str, list[tuple[bytes, bytes]]]:
+def dump_store(store: Store, *, progress: bool = False) -> dict[str, list[tuple[bytes, bytes]]]:
     """Return all that a store holds; without how far it is, unless `progress`."""
     leave_out = () if progress else (keys.APPLIED, keys.CLOCK)
     return {
-        family: [row for row in store.engine.scan(family, b"", keys.after(b"")) if row[0] not in leave_out]
+        family: [row for row in store.engine.scan(family, b"", keys.get_prefix_end(b"")) if row[0] not in leave_out]
         for family in FAMILIES
     }
 
 
-def texts(bodies: Iterable[bytes], field: str) -> list[Any]:
+def extract_field(bodies: Iterable[bytes], field: str) -> list[Any]:
     return [json.loads(raw).get(field) for raw in bodies]

@@ -4,10 +4,10 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from quiesce.constraints import PROPERTY_TYPES
 from quiesce.indexing import KEY_TYPES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
+from quiesce_core.schema.constraints import PROPERTY_TYPES
 from tests.unit.nodes.state.entries import (
     BLOB,
     DOCUMENT,

@@ -10,19 +10,19 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from nodes.state.divergence import diverged_members
+from nodes.state.divergence import list_diverged_members
 from nodes.store import keys
 from nodes.store.engine import META
-from quiesce._native import record_hash, segment_checksum
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, ComputeChecksums, Membership
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from quiesce_core._native import record_hash, segment_checksum
 from tests.simulation.content import check_checksums
 from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, body, command, content, create, delete, fill, update
+from tests.unit.nodes.state.entries import Replica, body, command, create, delete, dump_store, fill, update
 from tests.unit.nodes.state.hostile_commands import COMMANDS
 from tests.unit.nodes.state.test_hostile_commands import prelude
-from tests.unit.quiesce.snapshot.reference import encode_page
+from tests.unit.quiesce_core.snapshot.reference import encode_page
 
 
 def step(records: int = 1_000, size: int = 1 << 20) -> Command:
@@ -30,7 +30,7 @@ def step(records: int = 1_000, size: int = 1 << 20) -> Command:
 
 
 def check(replica: Replica) -> None:
-    rows = {family: dict(pairs) for family, pairs in content(replica.state.store).items()}
+    rows = {family: dict(pairs) for family, pairs in dump_store(replica.state.store).items()}
     check_checksums("the store", rows["records"], rows["meta"])
 
 
@@ -43,7 +43,7 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
 
 def add_people(replica: Replica, count: int) -> int:
     """Create a database with records, and return their record cluster."""
-    replica.ok(entries.new_database(), entries.alter(entries.new_class("Person")))
+    replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person")))
     return replica.write(*(create("Person", n=n) for n in range(count))).write.written[0].cluster
 
 
@@ -67,7 +67,7 @@ def test_a_segment_has_the_sum_of_its_records() -> None:
 def test_a_store_has_no_checksums_before_the_first_step(replica: Replica) -> None:
     add_people(replica, 3)
     assert not replica.state.store.state.has_checksums
-    assert not list(replica.state.store.engine.scan(META, *keys.checksums_range(1)))
+    assert not list(replica.state.store.engine.scan(META, *keys.get_checksums_range(1)))
 
 
 def test_steps_survive_restarts_and_writes_on_both_sides(replica: Replica) -> None:
@@ -75,25 +75,25 @@ def test_steps_survive_restarts_and_writes_on_both_sides(replica: Replica) -> No
     for number in range(4):
         assert not replica.state.store.state.has_checksums
         changes = (update(cluster, position, body("Person", round=number)) for position in range(10))
-        replica.ok(entries.write(create("Person"), *changes), step(records=4), entries.write(create("Person")))
+        replica.apply_ok(entries.write(create("Person"), *changes), step(records=4), entries.write(create("Person")))
         replica.reopen()
         check(replica)
         if replica.state.store.state.has_checksums:
             break
     assert replica.state.store.state.has_checksums
-    before = content(replica.state.store)
-    replica.ok(step())
-    assert content(replica.state.store) == before
+    before = dump_store(replica.state.store)
+    replica.apply_ok(step())
+    assert dump_store(replica.state.store) == before
 
 
 def test_a_step_ends_after_its_bytes(replica: Replica) -> None:
     cluster = add_people(replica, 10)
-    replica.ok(step(size=1))
+    replica.apply_ok(step(size=1))
     assert replica.state.store.state.checksummed_from == keys.RECORD.pack(1, cluster, 9)
 
 
 def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
-    replica.ok(step())
+    replica.apply_ok(step())
     cluster = add_people(replica, 5)
     imported = [(3, 2, body(n=3)), (2000, 1, body(n=4))]
     for change in (
@@ -109,14 +109,14 @@ def test_checksums_follow_batches_imports_and_drops(replica: Replica) -> None:
         entries.alter(db.SchemaChange(drop_class="Person")),
         command(drop_database=db.DropDatabaseRequest(name="copy")),
     ):
-        replica.ok(change)
+        replica.apply_ok(change)
         check(replica)
 
 
 def test_a_failed_write_changes_no_checksum(replica: Replica) -> None:
     cluster = add_people(replica, 2)
-    replica.ok(step())
-    replica.refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
+    replica.apply_ok(step())
+    replica.apply_refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
 
 
 @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
@@ -138,22 +138,22 @@ def verification(index: int, diverged: tuple[int, ...] = (), cleared: tuple[int,
 
 
 def test_only_a_later_checkpoint_clears_a_diverged_node(replica: Replica) -> None:
-    replica.ok(entries.adopt(1, 2, 3))
-    replica.ok(verification(1, diverged=(2, 9)))
+    replica.apply_ok(entries.adopt(1, 2, 3))
+    replica.apply_ok(verification(1, diverged=(2, 9)))
     replica.reopen()
-    replica.ok(verification(1, cleared=(2,)))
-    assert diverged_members(replica.state.store.state) == [2]
-    replica.ok(verification(3, cleared=(2,)))
-    assert diverged_members(replica.state.store.state) == []
+    replica.apply_ok(verification(1, cleared=(2,)))
+    assert list_diverged_members(replica.state.store.state) == [2]
+    replica.apply_ok(verification(3, cleared=(2,)))
+    assert list_diverged_members(replica.state.store.state) == []
 
 
 def test_one_voter_always_keeps_serving(replica: Replica) -> None:
-    replica.ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)))
-    assert replica.refused(verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"
+    replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)))
+    assert replica.apply_refused(verification(2, diverged=(3,)))[0] == "CLUSTER_DEGRADED"
 
 
 def test_removed_nodes_and_salvaged_clusters_are_not_diverged(replica: Replica) -> None:
-    replica.ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)), entries.change(remove=2))
-    assert diverged_members(replica.state.store.state) == [1]
+    replica.apply_ok(entries.adopt(1, 2, 3), verification(1, diverged=(1, 2)), entries.change(remove=2))
+    assert list_diverged_members(replica.state.store.state) == [1]
     replica.state.start_new_cluster(100, 2, Membership(nodes=[Membership.Node(node_id=1, address="n:1")]))
-    assert diverged_members(replica.state.store.state) == []
+    assert list_diverged_members(replica.state.store.state) == []

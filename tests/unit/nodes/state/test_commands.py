@@ -5,19 +5,19 @@ from pathlib import Path
 import pytest
 
 from nodes import levels
-from nodes.service.validation import check_alter
+from nodes.service.validation import validate_alter_request
 from nodes.state import commands, databases
-from quiesce import schema_changes
 from quiesce.errors import InvalidRequest, Scope, UpgradeRequired
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
+from quiesce_core.schema import changes
 from tests.unit.nodes.state.entries import (
     Entry,
     Replica,
     command,
-    content,
     create,
+    dump_store,
     new_class,
     new_database,
     tick,
@@ -32,7 +32,7 @@ UNKNOWN = b"\x98\x06\x01"
 @pytest.fixture
 def replica(tmp_path: Path) -> Replica:
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter_schema(new_class("Person")))
+    replica.apply_ok(new_database(), alter_schema(new_class("Person")))
     return replica
 
 
@@ -53,7 +53,7 @@ def newer_commands() -> dict[str, peer_pb2.Command]:
 def test_a_node_stops_before_an_entry_of_a_newer_version(
     replica: Replica, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before, index = content(replica.state.store, progress=True), replica.state.applied[0] + 1
+    before, index = dump_store(replica.state.store, progress=True), replica.state.applied[0] + 1
     known = write(create("Person", name="Bob"))
     entry = Entry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
     for _ in range(2):
@@ -61,12 +61,12 @@ def test_a_node_stops_before_an_entry_of_a_newer_version(
             replica.state.apply([entry])
         assert raised.value.scope is Scope.NODE
         replica.reopen()
-        assert content(replica.state.store, progress=True) == before
+        assert dump_store(replica.state.store, progress=True) == before
     # After an upgrade the node continues with the same entry.
     monkeypatch.setattr(levels, "LEVEL", levels.LEVEL + 1)
     if problem == f"level {levels.LEVEL}":
         assert len(replica.state.apply([entry])) == 2
-        assert len(replica.bodies(6)) == 2
+        assert len(replica.read_bodies(6)) == 2
 
 
 def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None:
@@ -79,7 +79,7 @@ def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None
         replica.state.apply(entries)
     replica.reopen()
     replica.state.apply(entries[:1])
-    assert len(replica.bodies(6)) == 1
+    assert len(replica.read_bodies(6)) == 1
 
 
 def test_an_entry_that_another_library_encoded_is_applied(replica: Replica) -> None:
@@ -92,22 +92,22 @@ def test_an_entry_that_another_library_encoded_is_applied(replica: Replica) -> N
 def test_requests_with_unknown_fields_are_refused() -> None:
     request = nested(b"").write
     with pytest.raises(InvalidRequest, match=r"WriteRequest\.operations\.create has an unknown field with number 99"):
-        commands.check_known(request)
-    commands.check_known(write(create("Person")).write)
+        commands.encode_rejecting_unknown_fields(request)
+    commands.encode_rejecting_unknown_fields(write(create("Person")).write)
     definition = db.ClassDefinition(name="A", custom_fields={"a": "b"})
-    commands.check_known(db.AlterSchemaRequest(changes=[db.SchemaChange(create_class=definition)]))
+    commands.encode_rejecting_unknown_fields(db.AlterSchemaRequest(changes=[db.SchemaChange(create_class=definition)]))
 
 
 def test_many_empty_elements_do_not_make_the_search_long() -> None:
     request = record_pb2.WriteRequest.FromString(b"\x12\x00" * 100_000 + UNKNOWN + b"\x12\x03" + UNKNOWN)
     with pytest.raises(InvalidRequest, match="WriteRequest has an unknown field"):
-        commands.check_known(request)
+        commands.encode_rejecting_unknown_fields(request)
 
 
 def test_an_unknown_enum_value_is_refused_before_the_log() -> None:
     index = db.IndexDefinition(name="i", fields=[db.IndexField(name="k", by=7)])  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest, match="by=7"):
-        check_alter(db.AlterSchemaRequest(database="d", changes=[db.SchemaChange(create_index=index)]))
+        validate_alter_request(db.AlterSchemaRequest(database="d", changes=[db.SchemaChange(create_index=index)]))
 
 
 TOO_LARGE = "DEFINITION_TOO_LARGE"
@@ -116,7 +116,7 @@ TOO_LARGE = "DEFINITION_TOO_LARGE"
 @pytest.fixture
 def empty(tmp_path: Path) -> Replica:
     empty = Replica(tmp_path)
-    empty.ok(new_database())
+    empty.apply_ok(new_database())
     return empty
 
 
@@ -125,19 +125,19 @@ def preserve(size: int, section: str = "functions", database: str = "people") ->
     return alter_schema(change, database=database)
 
 
-def test_a_definition_that_no_message_would_hold(empty: Replica) -> None:
-    empty.ok(preserve(DEFINITION_BYTES - 10_000))
-    reason, fields = empty.refused(preserve(20_000, "more"))
+def test_definition_larger_than_message_is_refused(empty: Replica) -> None:
+    empty.apply_ok(preserve(DEFINITION_BYTES - 10_000))
+    reason, fields = empty.apply_refused(preserve(20_000, "more"))
     assert reason == TOO_LARGE
     assert (fields["database"], fields["limit"]) == ("people", str(DEFINITION_BYTES))
-    assert empty.refused(alter_schema(new_class("Person", custom_fields={"x": "y" * 20_000})))[0] == TOO_LARGE
+    assert empty.apply_refused(alter_schema(new_class("Person", custom_fields={"x": "y" * 20_000})))[0] == TOO_LARGE
     # Small changes still go, and it may become less.
-    empty.ok(alter_schema(new_class("Person")))
-    empty.ok(preserve(10))
+    empty.apply_ok(alter_schema(new_class("Person")))
+    empty.apply_ok(preserve(10))
 
 
 def test_a_definition_grows_in_many_steps(empty: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schema_changes, "DEFINITION_BYTES", 5_000)
+    monkeypatch.setattr(changes, "DEFINITION_BYTES", 5_000)
     outcomes = [empty(alter_schema(new_class(f"Class{number}")))[0] for number in range(200)]
     failed = [outcome.failure.reason for outcome in outcomes if outcome.HasField("failure")]
     assert set(failed) == {TOO_LARGE}
@@ -145,34 +145,34 @@ def test_a_definition_grows_in_many_steps(empty: Replica, monkeypatch: pytest.Mo
     assert 4_800 < found.size <= 5_000
 
 
-def test_all_definitions_fit_one_answer(empty: Replica) -> None:
+def test_all_definitions_fit_one_response(empty: Replica) -> None:
     for name in ("one", "two"):
-        empty.ok(new_database(name))
-    empty.ok(preserve(DEFINITION_BYTES - 10_000))
-    empty.ok(preserve(DEFINITION_BYTES - 10_000, database="one"))
-    reason, fields = empty.refused(preserve(30_000, database="two"))
+        empty.apply_ok(new_database(name))
+    empty.apply_ok(preserve(DEFINITION_BYTES - 10_000))
+    empty.apply_ok(preserve(DEFINITION_BYTES - 10_000, database="one"))
+    reason, fields = empty.apply_refused(preserve(30_000, database="two"))
     assert (reason, fields["limit"]) == (TOO_LARGE, str(DEFINITIONS_BYTES))
-    with empty.state.store.view() as view:
-        assert sum(found.ByteSize() for found in view.databases()) < MESSAGE_BYTES
+    with empty.state.store.open_view() as view:
+        assert sum(found.ByteSize() for found in view.list_databases()) < MESSAGE_BYTES
     # A database that goes makes room.
-    empty.ok(command(drop_database=db.DropDatabaseRequest(name="one")))
-    empty.ok(preserve(30_000, database="two"))
+    empty.apply_ok(command(drop_database=db.DropDatabaseRequest(name="one")))
+    empty.apply_ok(preserve(30_000, database="two"))
 
 
 def test_databases_are_bounded(empty: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(databases, "DATABASES", 3)
-    empty.ok(new_database("one"), new_database("two"))
-    reason, fields = empty.refused(new_database("three"))
+    empty.apply_ok(new_database("one"), new_database("two"))
+    reason, fields = empty.apply_refused(new_database("three"))
     assert (reason, fields["unit"], fields["limit"]) == (TOO_LARGE, "databases", "3")
 
 
-def test_a_request_that_is_sent_again_finds_its_database(tmp_path: Path) -> None:
+def test_retried_create_returns_existing_database(tmp_path: Path) -> None:
     empty = Replica(tmp_path)
-    [created] = empty.ok(new_database("d", request_id="mine"))
+    [created] = empty.apply_ok(new_database("d", request_id="mine"))
     empty.reopen()
-    [again] = empty.ok(new_database("d", request_id="mine"))
+    [again] = empty.apply_ok(new_database("d", request_id="mine"))
     assert again.database == created.database
     for other in ("", "another"):
-        assert empty.refused(new_database("d", request_id=other))[0] == "DATABASE_EXISTS"
-    empty.ok(new_database("e"))
-    assert empty.refused(new_database("e"))[0] == "DATABASE_EXISTS", "without an id"
+        assert empty.apply_refused(new_database("d", request_id=other))[0] == "DATABASE_EXISTS"
+    empty.apply_ok(new_database("e"))
+    assert empty.apply_refused(new_database("e"))[0] == "DATABASE_EXISTS", "without an id"

@@ -17,12 +17,12 @@ from quiesce.v1 import database_pb2 as db
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
+    alter_in_steps,
     body,
-    build,
+    build_index_step,
     command,
     create,
     delete,
-    in_steps,
     new_class,
     new_database,
     new_index,
@@ -37,22 +37,24 @@ PERSON = 6
 def people(tmp_path: Path) -> Replica:
     """A database with five records in the class Person (cluster 6)."""
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter(new_class("Person")), write(*(create("Person", name=name) for name in "abcde")))
+    replica.apply_ok(
+        new_database(), alter(new_class("Person")), write(*(create("Person", name=name) for name in "abcde"))
+    )
     return replica
 
 
 def definition(replica: Replica, name: str = "Person.name") -> db.IndexDefinition:
-    with replica.state.store.view() as view:
-        return next(index for index in view.database("people").indexes if index.name == name)
+    with replica.state.store.open_view() as view:
+        return next(index for index in view.get_database("people").indexes if index.name == name)
 
 
 def entries(replica: Replica, index: int = 1) -> int:
-    return len(list(replica.state.store.engine.scan(INDEXES, *keys.index_range(1, index))))
+    return len(list(replica.state.store.engine.scan(INDEXES, *keys.get_index_range(1, index))))
 
 
 def holders(replica: Replica, name: str = "Person.name") -> list[int]:
     """Return the positions of the records in an index, in the order of their keys."""
-    return [position for _, _, position in replica.index(name)]
+    return [position for _, _, position in replica.read_index(name)]
 
 
 def problems(replica: Replica) -> list[Finding]:
@@ -60,41 +62,43 @@ def problems(replica: Replica) -> list[Finding]:
     findings, store = Findings(), replica.state.store
     check = ContentCheck(store.engine, store.state, "store", findings, lambda _: None)
     for family in (META, PAGES, RECORDS, INDEXES):
-        check.examine(family)
+        check.check_family(family)
     return findings.listed
 
 
 def test_an_index_is_used_only_after_its_last_step(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")))
+    people.apply_ok(alter_in_steps(new_index("Person", "name")))
     for records in (0, 2, 4):
         assert (definition(people).maintained, definition(people).build.records) == (False, records)
         with pytest.raises(IndexNotBuilt, match="still being built"):
-            people.index("Person.name")
-        people.ok(build(records=2))
+            people.read_index("Person.name")
+        people.apply_ok(build_index_step(records=2))
         people.reopen()
     assert holders(people) == [0, 1, 2, 3, 4]
     assert definition(people).maintained
     assert not definition(people).HasField("build")
     assert entries(people) == 5
     # A step that was proposed twice.
-    people.ok(build())
+    people.apply_ok(build_index_step())
     assert entries(people) == 5
 
 
 def test_records_of_other_classes_and_databases_are_not_in_the_index(people: Replica) -> None:
-    people.ok(new_database("other"), alter(new_class("A"), new_class("B"), new_class("C"), database="other"))
-    people.ok(write(*(create(name, name=name) for name in "ABC"), database="other"))
-    people.ok(in_steps(new_index("B", "name"), database="other"), build(database=2, records=9))
-    assert [position for _, *position in people.index("B.name", "other")] == [[7, 0]]
+    people.apply_ok(new_database("other"), alter(new_class("A"), new_class("B"), new_class("C"), database="other"))
+    people.apply_ok(write(*(create(name, name=name) for name in "ABC"), database="other"))
+    people.apply_ok(alter_in_steps(new_index("B", "name"), database="other"), build_index_step(database=2, records=9))
+    assert [position for _, *position in people.read_index("B.name", "other")] == [[7, 0]]
 
 
-def test_a_step_ends_at_its_size_too_and_has_a_record_at_least(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=9, size=1), build(records=0))
+def test_step_ends_at_size_limit_after_at_least_one_record(people: Replica) -> None:
+    people.apply_ok(
+        alter_in_steps(new_index("Person", "name")), build_index_step(records=9, size=1), build_index_step(records=0)
+    )
     assert definition(people).build.records == 2
 
 
 def test_writes_during_a_build(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=2))
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
     changes = [
         create("Person", name="f"),
         update(PERSON, 0, body("Person", name="z")),
@@ -102,42 +106,48 @@ def test_writes_during_a_build(people: Replica) -> None:
         delete(PERSON, 1),
         delete(PERSON, 4),
     ]
-    people.ok(write(*changes), build(records=9))
+    people.apply_ok(write(*changes), build_index_step(records=9))
     assert holders(people) == [2, 5, 3, 0]
 
 
-def test_a_key_of_a_record_that_is_in_the_index_is_taken_already(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=2))
-    assert people.refused(write(create("Person", name="e")))[0] == "DUPLICATE_KEY"
+def test_key_of_already_indexed_record_is_a_duplicate(people: Replica) -> None:
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
+    assert people.apply_refused(write(create("Person", name="e")))[0] == "DUPLICATE_KEY"
 
 
 def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=2))
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
     # The record `a` is not in the index yet.
-    people.ok(write(create("Person", name="a")), build(records=2), build(records=2))
+    people.apply_ok(write(create("Person", name="a")), build_index_step(records=2), build_index_step(records=2))
     found = definition(people)
     assert (found.maintained, found.build.failure) == (False, "DUPLICATE_KEY")
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
     assert found.build.fields["key"] == '"a"'
     assert entries(people) == 0
     with pytest.raises(IndexNotBuilt, match=r'has failed\. Key "a" of the unique index'):
-        people.index("Person.name")
+        people.read_index("Person.name")
     # It affects no write, and can be created again.
-    people.ok(write(create("Person", name="a")), build())
+    people.apply_ok(write(create("Person", name="a")), build_index_step())
     assert entries(people) == 0
-    people.ok(write(delete(PERSON, 5), delete(PERSON, 6)), in_steps(new_index("Person", "name")), build(2, records=9))
+    people.apply_ok(
+        write(delete(PERSON, 5), delete(PERSON, 6)),
+        alter_in_steps(new_index("Person", "name")),
+        build_index_step(2, records=9),
+    )
     assert holders(people) == [0, 1, 2, 3, 4]
 
 
 def test_duplicate_keys_within_a_step(people: Replica) -> None:
-    people.ok(write(create("Person", name="a")), in_steps(new_index("Person", "name")), build(records=9))
+    people.apply_ok(
+        write(create("Person", name="a")), alter_in_steps(new_index("Person", "name")), build_index_step(records=9)
+    )
     assert definition(people).build.failure == "DUPLICATE_KEY"
 
 
 def test_the_first_error_of_a_step_ends_the_build(people: Replica) -> None:
     """Nodes of an older version find it record by record."""
-    people.ok(write(update(PERSON, 0, body("Person", name=[])), create("Person", name="e")))
-    people.ok(in_steps(new_index("Person", "name")), build(records=9))
+    people.apply_ok(write(update(PERSON, 0, body("Person", name=[])), create("Person", name="e")))
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=9))
     assert definition(people).build.failure == "DUPLICATE_KEY"
 
 
@@ -147,48 +157,52 @@ def test_the_first_error_of_a_step_ends_the_build(people: Replica) -> None:
 )
 def test_the_first_error_refuses_a_schema_change(people: Replica, names: str, duplicate: dict[str, str]) -> None:
     """The other record can be in the store or in the same batch. Nodes of an older version look record by record."""
-    people.ok(alter(new_class("Robot"), new_index("Person", "name")))
-    people.ok(write(*(create("Robot", name=name) for name in [*names, []])))
+    people.apply_ok(alter(new_class("Robot"), new_index("Person", "name")))
+    people.apply_ok(write(*(create("Robot", name=name) for name in [*names, []])))
     joined = db.ClassDefinition(name="Robot", cluster_ids=[7], super_classes=["Person"])
     join = alter(db.SchemaChange(alter_class=db.AlterClass(definition=joined)))
     expected = ("DUPLICATE_KEY", {**duplicate, "index": "Person.name"})
-    assert people.refused(join) == expected
-    people.ok(alter(db.SchemaChange(drop_index="Person.name")), join)
-    assert people.refused(alter(new_index("Person", "name"))) == expected
+    assert people.apply_refused(join) == expected
+    people.apply_ok(alter(db.SchemaChange(drop_index="Person.name")), join)
+    assert people.apply_refused(alter(new_index("Person", "name"))) == expected
 
 
 def test_an_unfit_value_ends_the_build(people: Replica) -> None:
     fields: Any = [db.IndexField(name="name", key_type="INTEGER")]
-    people.ok(in_steps(new_index("Person", "name", fields=fields)), build())
+    people.apply_ok(alter_in_steps(new_index("Person", "name", fields=fields)), build_index_step())
     assert definition(people).build.failure == "INVALID_DOCUMENT"
 
 
 def test_a_dictionary_gives_a_key_to_the_newest_write_then_to_the_last_record(people: Replica) -> None:
-    people.ok(write(*(create("Person", name=name) for name in "abx")))
-    people.ok(in_steps(new_index("Person", "name", kind="DICTIONARY")), build(records=2))
-    people.ok(write(update(PERSON, 0, body("Person", name="b"))), build(records=3), build(records=9))
+    people.apply_ok(write(*(create("Person", name=name) for name in "abx")))
+    people.apply_ok(alter_in_steps(new_index("Person", "name", kind="DICTIONARY")), build_index_step(records=2))
+    people.apply_ok(
+        write(update(PERSON, 0, body("Person", name="b"))), build_index_step(records=3), build_index_step(records=9)
+    )
     # The records 1 and 6 have the key `b` too, and 0 was written last.
     assert holders(people) == [5, 0, 2, 3, 4, 7]
 
 
 @pytest.mark.parametrize("change", [db.SchemaChange(drop_index="Person.name"), db.SchemaChange(drop_class="Person")])
 def test_an_index_that_is_dropped_during_its_build(people: Replica, change: db.SchemaChange) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=2), alter(change), build())
+    people.apply_ok(
+        alter_in_steps(new_index("Person", "name")), build_index_step(records=2), alter(change), build_index_step()
+    )
     assert entries(people) == 0
 
 
 def test_a_database_that_is_dropped_during_a_build(people: Replica) -> None:
-    people.ok(in_steps(new_index("Person", "name")), build(records=2))
-    people.ok(command(drop_database=db.DropDatabaseRequest(name="people")), build())
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
+    people.apply_ok(command(drop_database=db.DropDatabaseRequest(name="people")), build_index_step())
     assert entries(people) == 0
 
 
 def test_a_class_that_joins_during_a_build(people: Replica) -> None:
-    people.ok(alter(new_class("Robot")), write(create("Robot", name="r"), create("Robot", name="s")))
-    people.ok(in_steps(new_index("Person", "name")), build(records=2))
+    people.apply_ok(alter(new_class("Robot")), write(create("Robot", name="r"), create("Robot", name="s")))
+    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
     joined = db.ClassDefinition(name="Robot", cluster_ids=[7], super_classes=["Person"])
-    people.ok(alter(db.SchemaChange(alter_class=db.AlterClass(definition=joined))), build(records=9))
-    assert [(cluster, position) for _, cluster, position in people.index("Person.name")] == [
+    people.apply_ok(alter(db.SchemaChange(alter_class=db.AlterClass(definition=joined))), build_index_step(records=9))
+    assert [(cluster, position) for _, cluster, position in people.read_index("Person.name")] == [
         *((PERSON, position) for position in range(5)), (7, 0), (7, 1),
     ]  # fmt: skip
 
@@ -196,10 +210,10 @@ def test_a_class_that_joins_during_a_build(people: Replica) -> None:
 def test_the_type_of_a_field_cannot_change_during_a_build(people: Replica) -> None:
     name = db.PropertyDefinition(name="name", type="STRING")
     declared = db.SchemaChange(create_property=db.CreateProperty(class_name="Person", property=name))
-    people.ok(in_steps(declared, new_index("Person", "name")), build())
+    people.apply_ok(alter_in_steps(declared, new_index("Person", "name")), build_index_step())
     name.type = "INTEGER"
     changed = db.SchemaChange(alter_property=db.AlterProperty(class_name="Person", property=name))
-    assert people.refused(alter(changed))[0] == "INVALID_SCHEMA_CHANGE"
+    assert people.apply_refused(alter(changed))[0] == "INVALID_SCHEMA_CHANGE"
 
 
 NAMES = st.lists(st.sampled_from("abcdefgh"), max_size=2)
@@ -208,7 +222,7 @@ WORK = st.one_of(
     NAMES.map(lambda names: write(create("Person", name=names))),
     st.tuples(POSITIONS, NAMES).map(lambda one: write(update(PERSON, one[0], body("Person", name=one[1])))),
     POSITIONS.map(lambda position: write(delete(PERSON, position))),
-    st.integers(1, 4).map(lambda records: build(records=records)),
+    st.integers(1, 4).map(lambda records: build_index_step(records=records)),
     st.none(),
 )
 
@@ -226,22 +240,22 @@ def test_any_build_gives_the_index_that_one_entry_would_give(
     index = new_index("Person", "name", kind=kind, fields=fields)
     with TemporaryDirectory() as directory:
         replica = Replica(Path(directory))
-        replica.ok(new_database(), alter(new_class("Person")))
+        replica.apply_ok(new_database(), alter(new_class("Person")))
         for names in before:
             replica(write(create("Person", name=names)))
-        replica.ok(in_steps(index))
+        replica.apply_ok(alter_in_steps(index))
         for step in work:
             if step is None:
                 replica.reopen()
             else:
                 replica(step)
             assert problems(replica) == []
-        replica.ok(build(records=99))
+        replica.apply_ok(build_index_step(records=99))
         assert problems(replica) == []
         if definition(replica).build.failure:
             assert entries(replica) == 0
         elif kind != "DICTIONARY":
             index.create_index.name = "twin"
-            replica.ok(alter(index))
-            assert replica.index("twin") == replica.index("Person.name")
+            replica.apply_ok(alter(index))
+            assert replica.read_index("twin") == replica.read_index("Person.name")
         replica.state.close()

@@ -17,10 +17,10 @@ from tests.unit.nodes.state.entries import (
     Replica,
     alter,
     body,
-    content,
     create,
     create_in,
     delete,
+    dump_store,
     new_class,
     new_database,
     new_index,
@@ -61,11 +61,11 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[Replica, Replica]:
     pair = Replica(tmp_path_factory.mktemp("native")), Replica(tmp_path_factory.mktemp("python"))
     classes = [new_class(name) for name in ("Item", "Other", "Indexed")]
     for replica in pair:
-        replica.ok(
+        replica.apply_ok(
             new_database(), alter(*classes, new_class("Abstract", abstract=True)), alter(new_index("Indexed", "n"))
         )
         # The declared spelling of each name is known from now on.
-        replica.ok(write(create("Item")), write(create("Other")), write(create("Indexed", n="1")))
+        replica.apply_ok(write(create("Item")), write(create("Other")), write(create("Indexed", n="1")))
     return pair
 
 
@@ -73,7 +73,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[Replica, Replica]:
 @given(st.lists(requests, min_size=1, max_size=4))
 @example([[create("Item")] * 1_100])
 @example([[create("Item"), create("Other")], [create("Item"), delete(6, 0)]])
-def test_native_code_does_what_the_reference_does(
+def test_native_code_matches_reference(
     pair: tuple[Replica, Replica], batches: list[list[record_pb2.Operation]]
 ) -> None:
     native, python = pair
@@ -82,33 +82,33 @@ def test_native_code_does_what_the_reference_does(
         patch.setattr(writes, "created_records", lambda *_: None)
         expected = python(*commands)
     assert native(*commands) == expected
-    assert content(native.state.store, progress=True) == content(python.state.store, progress=True)
+    assert dump_store(native.state.store, progress=True) == dump_store(python.state.store, progress=True)
 
 
-def checked(operations: list[record_pb2.Operation]) -> object:
+def run_validation(operations: list[record_pb2.Operation]) -> object:
     try:
-        return validation.check_write(write(*operations).write)
+        return validation.validate_and_encode_write(write(*operations).write)
     except QuiesceError as error:
         return error.message()
 
 
 @given(requests)
-def test_the_form_of_a_write_is_checked_alike(operations: list[record_pb2.Operation]) -> None:
+def test_native_validation_matches_reference(operations: list[record_pb2.Operation]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(validation, "created_sizes", lambda _: None)
-        expected = checked(operations)
-    assert checked(operations) == expected
+        expected = run_validation(operations)
+    assert run_validation(operations) == expected
 
 
 def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter(new_class("Item")), write(create("Item")))
+    replica.apply_ok(new_database(), alter(new_class("Item")), write(create("Item")))
 
     def apply(*_: object) -> None:
         raise AssertionError
 
-    monkeypatch.setattr(writes._Writer, "apply", apply)
+    monkeypatch.setattr(writes._WriteApplier, "apply", apply)
     # They fill the rest of one page, and a part of the next one.
-    [outcome] = replica.ok(write(*[create("Item", n=number) for number in range(2_000)]))
+    [outcome] = replica.apply_ok(write(*[create("Item", n=number) for number in range(2_000)]))
     assert outcome.write.written[-1] == record_pb2.Record(cluster=6, position=2_000, version=1, kind=DOCUMENT)
-    assert replica.bodies(6)[1:] == [body("Item", n=number) for number in range(2_000)]
+    assert replica.read_bodies(6)[1:] == [body("Item", n=number) for number in range(2_000)]

@@ -23,13 +23,13 @@ from quiesce.v1.peer_pb2 import BuildIndex, Command
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
+    alter_in_steps,
     body,
-    build,
+    build_index_step,
     command,
-    content,
     create,
     delete,
-    in_steps,
+    dump_store,
     new_class,
     new_database,
     new_index,
@@ -48,7 +48,10 @@ LEVEL_3 = command(raise_level=ClusterLevel(level=3, version="0.3.0"))
 def version_0_2_0(*, python_3_14: bool) -> Iterator[None]:
     """Let writes use the keys of an interpreter, and correct nothing."""
     fold = (lambda text: text.casefold().replace(CAPITAL, SMALL)) if python_3_14 else fold_case
-    with mock.patch("quiesce.indexing.fold_case", fold), mock.patch("nodes.state.writes.has_later_letters") as later:
+    with (
+        mock.patch("quiesce.indexing.fold_case", fold),
+        mock.patch("nodes.state.writes.has_unicode_16_letters") as later,
+    ):
         later.return_value = False
         yield
 
@@ -64,7 +67,7 @@ def replica_with(*indexes: db.SchemaChange) -> Iterator[Replica]:
     with tempfile.TemporaryDirectory() as directory:
         replica = Replica(Path(directory))
         try:
-            replica.ok(new_database(), alter(new_class("U"), *indexes))
+            replica.apply_ok(new_database(), alter(new_class("U"), *indexes))
             yield replica
         finally:
             replica.state.close()
@@ -80,19 +83,19 @@ def step(records: int = 1) -> Command:
     return command(rebuild_index=BuildIndex(database_id=1, index_id=1, records=records, bytes=1 << 20))
 
 
-def rebuild_of(replica: Replica) -> db.IndexBuild | None:
-    with replica.state.store.view() as view:
-        return view.database("people").rebuilds.get(INDEX)
+def find_rebuild(replica: Replica) -> db.IndexBuild | None:
+    with replica.state.store.open_view() as view:
+        return view.get_database("people").rebuilds.get(INDEX)
 
 
 def finish_rebuild(replica: Replica) -> None:
     for _ in range(3):
-        replica.ok(step(1_000))
-    assert rebuild_of(replica) is None
+        replica.apply_ok(step(1_000))
+    assert find_rebuild(replica) is None
 
 
 def look_up(replica: Replica, name: str) -> list[int]:
-    with replica.state.store.view() as view:
+    with replica.state.store.open_view() as view:
         [match] = view.lookup("people", INDEX, [json.dumps([name]).encode()], 0)
     return sorted(record.position for record in match.records)
 
@@ -101,9 +104,9 @@ def check_problems(replica: Replica) -> list[str]:
     store, problems = replica.state.store, []
     schemas = {schema.id: schema for schema in store.state.databases.values()}
     check = IndexCheck(store.engine, schemas, store.state.level.level, lambda _, text: problems.append(text), print)
-    for key, value in store.engine.scan(RECORDS, b"", keys.after(b"")):
-        check.take(*keys.RECORD.unpack(key), keys.split_record(value)[2])
-    check.compare({}, problems.append)
+    for key, value in store.engine.scan(RECORDS, b"", keys.get_prefix_end(b"")):
+        check.add_expected_entries(*keys.RECORD.unpack(key), keys.split_record(value)[2])
+    check.compare_entries({}, problems.append)
     return problems
 
 
@@ -141,100 +144,102 @@ def test_replicas_agree_whichever_python_wrote_their_index(kind, history, comman
         for next_command in commands:
             assert moved(next_command) == reference(next_command)
             assert [look_up(moved, name) for name in NAMES] == [look_up(reference, name) for name in NAMES]
-            assert rebuild_of(moved) == rebuild_of(reference)
+            assert find_rebuild(moved) == find_rebuild(reference)
             assert not check_problems(moved)
         for replica in (reference, moved):
-            replica.ok(LEVEL_3)
+            replica.apply_ok(LEVEL_3)
             finish_rebuild(replica)
-        assert content(moved.state.store) == content(reference.state.store)
+        assert dump_store(moved.state.store) == dump_store(reference.state.store)
 
 
 def has_lost_entries(reference: Replica, moved: Replica) -> bool:
     """A change of Python could delete the only entry for two items of a list. Only the rebuild brings it back."""
     return any(
         not {key, key.replace(CAPITAL.encode(), SMALL.encode())}
-        & {entry[0] for entry in moved.index(INDEX) if entry[1:] == tuple(rid)}
-        for key, *rid in reference.index(INDEX)
+        & {entry[0] for entry in moved.read_index(INDEX) if entry[1:] == tuple(rid)}
+        for key, *rid in reference.read_index(INDEX)
     )
 
 
 def test_index_of_python_3_14_is_right_before_its_rebuild(replica):
     with version_0_2_0(python_3_14=True):
-        replica.ok(write(create("U", name=CAPITAL), create("U", name=CAPITAL + "x")))
-    replica.ok(LEVEL_3)
+        replica.apply_ok(write(create("U", name=CAPITAL), create("U", name=CAPITAL + "x")))
+    replica.apply_ok(LEVEL_3)
     assert (look_up(replica, CAPITAL + "X"), look_up(replica, SMALL + "x")) == ([1], [])
-    assert replica.refused(write(create("U", name=CAPITAL + "X")))[0] == "DUPLICATE_KEY"
-    replica.ok(write(create("U", name=SMALL), delete(CLUSTER, 1)))
+    assert replica.apply_refused(write(create("U", name=CAPITAL + "X")))[0] == "DUPLICATE_KEY"
+    replica.apply_ok(write(create("U", name=SMALL), delete(CLUSTER, 1)))
     assert [look_up(replica, name) for name in (CAPITAL, SMALL, CAPITAL + "x")] == [[0], [2], []]
-    assert len(replica.index(INDEX)) == 2
+    assert len(replica.read_index(INDEX)) == 2
 
 
 def test_rebuild_removes_stale_entries_of_python_3_14_and_survives_restarts(replica):
     with version_0_2_0(python_3_14=True):
-        replica.ok(write(*(create("U", name=f"{CAPITAL}{number}") for number in range(3))))
+        replica.apply_ok(write(*(create("U", name=f"{CAPITAL}{number}") for number in range(3))))
     with version_0_2_0(python_3_14=False):
-        replica.ok(write(delete(CLUSTER, 1)))
+        replica.apply_ok(write(delete(CLUSTER, 1)))
     assert look_up(replica, SMALL + "1") == []
     assert not check_problems(replica)
-    before = SnapshotReader(replica.state.store.engine).databases()
-    replica.ok(LEVEL_3)
+    before = SnapshotReader(replica.state.store.engine).list_databases()
+    replica.apply_ok(LEVEL_3)
     steps = 0
-    while rebuild_of(replica) is not None:
-        assert SnapshotReader(replica.state.store.engine).databases() == before
-        replica.ok(step())
+    while find_rebuild(replica) is not None:
+        assert SnapshotReader(replica.state.store.engine).list_databases() == before
+        replica.apply_ok(step())
         replica.reopen()
         steps += 1
         assert steps < 10
     assert steps > 4
-    assert [key for key, *_ in replica.index(INDEX)] == [f"\x02{CAPITAL}{number}\0\0".encode() for number in (0, 2)]
+    assert [key for key, *_ in replica.read_index(INDEX)] == [
+        f"\x02{CAPITAL}{number}\0\0".encode() for number in (0, 2)
+    ]
 
 
 @pytest.mark.parametrize("deleted", [0, 1])
 def test_rebuild_waits_at_a_duplicate_and_loses_no_record(replica, deleted):
     for python_3_14 in (False, True):
         with version_0_2_0(python_3_14=python_3_14):
-            replica.ok(write(create("U", name=CAPITAL)))
-    replica.ok(LEVEL_3, *[step(100)] * 3)
-    status = rebuild_of(replica)
+            replica.apply_ok(write(create("U", name=CAPITAL)))
+    replica.apply_ok(LEVEL_3, *[step(100)] * 3)
+    status = find_rebuild(replica)
     assert (status.failure, status.fields["rid"], status.fields["other"]) == ("DUPLICATE_KEY", "#6:0", "#6:1")
     assert look_up(replica, CAPITAL) == [0, 1]
-    assert replica.refused(write(create("U", name=CAPITAL)))[0] == "DUPLICATE_KEY"
-    replica.ok(write(delete(CLUSTER, deleted)))
-    assert replica.refused(write(create("U", name=CAPITAL)))[0] == "DUPLICATE_KEY"
+    assert replica.apply_refused(write(create("U", name=CAPITAL)))[0] == "DUPLICATE_KEY"
+    replica.apply_ok(write(delete(CLUSTER, deleted)))
+    assert replica.apply_refused(write(create("U", name=CAPITAL)))[0] == "DUPLICATE_KEY"
     finish_rebuild(replica)
-    assert [position for *_, position in replica.index(INDEX)] == look_up(replica, CAPITAL) == [1 - deleted]
+    assert [position for *_, position in replica.read_index(INDEX)] == look_up(replica, CAPITAL) == [1 - deleted]
     assert not check_problems(replica)
 
 
 def test_rebuild_keeps_the_owners_of_a_dictionary():
     with replica_with(ci_index("DICTIONARY")) as replica:
         with version_0_2_0(python_3_14=True):
-            replica.ok(*(write(create("U", name=name)) for name in ("x", CAPITAL, SMALL + "1", SMALL + "1")))
-            replica.ok(write(update(CLUSTER, 0, body("U", name=CAPITAL)), delete(CLUSTER, 3)))
-        replica.ok(LEVEL_3)
+            replica.apply_ok(*(write(create("U", name=name)) for name in ("x", CAPITAL, SMALL + "1", SMALL + "1")))
+            replica.apply_ok(write(update(CLUSTER, 0, body("U", name=CAPITAL)), delete(CLUSTER, 3)))
+        replica.apply_ok(LEVEL_3)
         finish_rebuild(replica)
-        assert replica.index(INDEX) == [(f"\x02{CAPITAL}\0\0".encode(), CLUSTER, 0)]
+        assert replica.read_index(INDEX) == [(f"\x02{CAPITAL}\0\0".encode(), CLUSTER, 0)]
 
 
 def test_only_the_ci_fields_of_a_composite_key_have_later_letters():
     fields = [db.IndexField(name="exact", key_type="STRING"), db.IndexField(name="name", key_type="ANY", collate="ci")]
     with replica_with(new_index("U", "name", fields=fields)) as replica:
         with version_0_2_0(python_3_14=True):
-            replica.ok(write(create("U", exact=CAPITAL, name=CAPITAL)))
-        assert replica.refused(write(create("U", exact=CAPITAL, name=CAPITAL)))[0] == "DUPLICATE_KEY"
+            replica.apply_ok(write(create("U", exact=CAPITAL, name=CAPITAL)))
+        assert replica.apply_refused(write(create("U", exact=CAPITAL, name=CAPITAL)))[0] == "DUPLICATE_KEY"
 
 
 def test_rebuild_follows_an_unfinished_build():
     with replica_with() as replica:
-        replica.ok(write(create("U", name=CAPITAL), create("U", name=CAPITAL + "x")), in_steps(ci_index()))
+        replica.apply_ok(write(create("U", name=CAPITAL), create("U", name=CAPITAL + "x")), alter_in_steps(ci_index()))
         with version_0_2_0(python_3_14=True):
-            replica.ok(build())
-        replica.ok(LEVEL_3, *[step(100)] * 3, build(records=100))
+            replica.apply_ok(build_index_step())
+        replica.apply_ok(LEVEL_3, *[step(100)] * 3, build_index_step(records=100))
         finish_rebuild(replica)
         assert not check_problems(replica)
 
 
 def test_rebuild_of_a_dropped_index_ends(replica):
-    replica.ok(LEVEL_3, alter(db.SchemaChange(drop_index=INDEX)), step())
-    with replica.state.store.view() as view:
-        assert not view.rebuilds()
+    replica.apply_ok(LEVEL_3, alter(db.SchemaChange(drop_index=INDEX)), step())
+    with replica.state.store.open_view() as view:
+        assert not view.read_unfinished_rebuilds()

@@ -13,10 +13,10 @@ from tests.unit.nodes.state.entries import (
     Replica,
     body,
     command,
-    content,
     create,
     create_in,
     delete,
+    dump_store,
     fill,
     new_class,
     new_database,
@@ -31,98 +31,98 @@ HOUR = 3_600_000
 @pytest.fixture
 def replica(tmp_path: Path) -> Replica:
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter_schema(new_class("Person")))
+    replica.apply_ok(new_database(), alter_schema(new_class("Person")))
     return replica
 
 
 def open_session(replica: Replica, time_ms: int = 0) -> int:
-    [outcome] = replica.ok(command(time_ms, open_session=record_pb2.OpenSessionRequest(client="test")))
+    [outcome] = replica.apply_ok(command(time_ms, open_session=record_pb2.OpenSessionRequest(client="test")))
     return outcome.open_session.session_id
 
 
-def kept(replica: Replica) -> int:
+def count_outcomes(replica: Replica) -> int:
     return sum(1 for _ in replica.state.store.engine.scan(META, b"o", b"p"))
 
 
-def test_second_time_gets_the_first_answer(replica: Replica) -> None:
+def test_retry_gets_the_first_outcome(replica: Replica) -> None:
     session = open_session(replica)
     ada = write(create("Person", name="Ada"), session_id=session, sequence=1)
-    [first] = replica.ok(ada)
-    [again] = replica.ok(ada)
+    [first] = replica.apply_ok(ada)
+    [again] = replica.apply_ok(ada)
     assert again == first
     # Within one entry, and after a restart.
-    assert replica.ok(ada, ada) == [first, first]
+    assert replica.apply_ok(ada, ada) == [first, first]
     replica.reopen()
-    assert replica.ok(ada) == [first]
-    assert len(replica.bodies(6)) == 1
+    assert replica.apply_ok(ada) == [first]
+    assert len(replica.read_bodies(6)) == 1
 
 
-def test_a_failure_is_an_answer_too(replica: Replica) -> None:
+def test_retry_gets_the_stored_failure(replica: Replica) -> None:
     session = open_session(replica)
     bad = write(create("Robot"), session_id=session, sequence=1)
     [first] = replica(bad)
     assert first.failure.reason == "UNKNOWN_CLASS"
-    replica.ok(alter_schema(new_class("Robot")))
+    replica.apply_ok(alter_schema(new_class("Robot")))
     assert replica(bad) == [first]
 
 
 def test_a_different_request_under_a_used_number_is_refused(replica: Replica) -> None:
     session = open_session(replica)
-    replica.ok(write(create("Person", name="Ada"), session_id=session, sequence=1))
+    replica.apply_ok(write(create("Person", name="Ada"), session_id=session, sequence=1))
     different = (
         write(create("Person", name="Bob"), session_id=session, sequence=1),
         write(create("Person", name="Ada"), create("Person", name="Ada"), session_id=session, sequence=1),
         write(create("Person", name="Ada"), database="other", session_id=session, sequence=1),
     )
     for request in different:
-        assert replica.refused(request) == ("SEQUENCE_REUSED", {"session_id": str(session), "sequence": "1"})
+        assert replica.apply_refused(request) == ("SEQUENCE_REUSED", {"session_id": str(session), "sequence": "1"})
         replica.reopen()
-    assert len(replica.bodies(6)) == 1
+    assert len(replica.read_bodies(6)) == 1
 
 
-def test_a_failure_uses_the_number_up(replica: Replica) -> None:
+def test_failed_write_consumes_its_sequence(replica: Replica) -> None:
     session = open_session(replica)
-    replica.ok(write(create("Person", name="Ada")))
+    replica.apply_ok(write(create("Person", name="Ada")))
     stale = write(update(6, 0, body("Person"), version=7), session_id=session, sequence=1)
     corrected = update(6, 0, body("Person"), version=1)
     assert replica(stale)[0].failure.reason == "STALE_VERSION"
-    assert replica.refused(write(corrected, session_id=session, sequence=1))[0] == "SEQUENCE_REUSED"
+    assert replica.apply_refused(write(corrected, session_id=session, sequence=1))[0] == "SEQUENCE_REUSED"
     assert replica.write(corrected, session_id=session, sequence=2).HasField("write")
 
 
 def test_the_same_request_may_acknowledge_more(replica: Replica) -> None:
     session = open_session(replica)
-    first = replica.ok(write(create("Person"), session_id=session, sequence=5))
-    assert replica.ok(write(create("Person"), session_id=session, sequence=5, acknowledged_through=4)) == first
+    first = replica.apply_ok(write(create("Person"), session_id=session, sequence=5))
+    assert replica.apply_ok(write(create("Person"), session_id=session, sequence=5, acknowledged_through=4)) == first
 
 
 def test_a_request_without_operations_settles_a_number(replica: Replica) -> None:
     session = open_session(replica)
-    replica.ok(write(create("Person")))
-    [applied] = replica.ok(write(create("Person"), session_id=session, sequence=1))
+    replica.apply_ok(write(create("Person")))
+    [applied] = replica.apply_ok(write(create("Person"), session_id=session, sequence=1))
     [failed] = replica(write(delete(6, 0, version=7), session_id=session, sequence=2))
     assert replica(write(session_id=session, sequence=1)) == [applied]
     assert replica(write(session_id=session, sequence=2)) == [failed]
     # Unused: what comes late under this number is not applied.
-    [closed] = replica.ok(write(session_id=session, sequence=3))
+    [closed] = replica.apply_ok(write(session_id=session, sequence=3))
     assert not closed.write.written
-    assert replica.ok(write(session_id=session, sequence=3)) == [closed]
+    assert replica.apply_ok(write(session_id=session, sequence=3)) == [closed]
     late = write(create("Person"), session_id=session, sequence=3)
-    assert replica.refused(late)[0] == "SEQUENCE_REUSED"
-    assert len(replica.bodies(6)) == 2
+    assert replica.apply_refused(late)[0] == "SEQUENCE_REUSED"
+    assert len(replica.read_bodies(6)) == 2
 
 
-def test_an_outcome_without_a_digest_is_still_an_answer(replica: Replica) -> None:
+def test_outcome_without_digest_is_returned(replica: Replica) -> None:
     session = open_session(replica)
     ada = write(create("Person", name="Ada"), session_id=session, sequence=1)
-    first = replica.ok(ada)
+    first = replica.apply_ok(ada)
     engine = replica.state.store.engine
-    batch = engine.new_batch()
-    engine.target(batch, META)
+    batch = engine.create_batch()
+    engine.select_column_family(batch, META)
     batch[keys.outcome_key(session, 1)] = first[0].SerializeToString()
     engine.write(batch)
     replica.reopen()
-    assert replica.ok(ada) == first
+    assert replica.apply_ok(ada) == first
 
 
 def test_the_digest_of_a_request_never_changes() -> None:
@@ -141,80 +141,80 @@ def test_the_digest_of_a_request_never_changes() -> None:
     request = record_pb2.WriteRequest(
         database="people", operations=operations, session_id=1 << 40, sequence=300, acknowledged_through=299
     )
-    assert sessions.digest(sessions.canonical(request)).hex() == "4ee18749db8b9f24bcafb724e1ef01a6"
+    assert (
+        sessions.compute_request_digest(sessions.encode_canonical(request)).hex() == "4ee18749db8b9f24bcafb724e1ef01a6"
+    )
     assert request.acknowledged_through == 299
 
 
 def test_any_order_of_sequences(replica: Replica) -> None:
     session = open_session(replica)
     for sequence in (3, 1, 2, 3, 1):
-        replica.ok(write(create("Person", n=sequence), session_id=session, sequence=sequence))
-    assert len(replica.bodies(6)) == 3
+        replica.apply_ok(write(create("Person", n=sequence), session_id=session, sequence=sequence))
+    assert len(replica.read_bodies(6)) == 3
 
 
 def test_acknowledged_outcomes_are_forgotten_but_never_applied_again(replica: Replica) -> None:
     session = open_session(replica)
     first = write(create("Person"), session_id=session, sequence=1)
-    replica.ok(first)
-    replica.ok(write(create("Person"), session_id=session, sequence=2, acknowledged_through=1))
-    assert kept(replica) == 1
+    replica.apply_ok(first)
+    replica.apply_ok(write(create("Person"), session_id=session, sequence=2, acknowledged_through=1))
+    assert count_outcomes(replica) == 1
     for _ in range(2):
         assert replica(first)[0].failure.reason == "OUTCOME_FORGOTTEN"
         replica.reopen()
-    assert len(replica.bodies(6)) == 2
+    assert len(replica.read_bodies(6)) == 2
 
 
 def test_an_acknowledgement_does_not_reach_beyond_its_own_write(replica: Replica) -> None:
     session = open_session(replica)
     one = write(create("Person"), session_id=session, sequence=5, acknowledged_through=1 << 62)
-    assert replica.ok(one) == replica.ok(one)
+    assert replica.apply_ok(one) == replica.apply_ok(one)
     assert replica(write(create("Person"), session_id=session, sequence=4))[0].HasField("failure")
 
 
-def test_kept_outcomes_are_bounded(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_outcomes_are_bounded(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "MAX_OUTCOMES", 3)
     session = open_session(replica)
     writes = [write(create("Person"), session_id=session, sequence=n) for n in (1, 2, 3, 4)]
-    replica.ok(*writes)
-    assert kept(replica) == 3
+    replica.apply_ok(*writes)
+    assert count_outcomes(replica) == 3
     assert replica(writes[0])[0].failure.reason == "OUTCOME_FORGOTTEN"
     assert replica(writes[1])[0].HasField("write")
 
 
 def test_sessions_expire_in_log_time(replica: Replica) -> None:
     idle, used = open_session(replica, 1000), open_session(replica, 1000)
-    replica.ok(write(create("Person"), session_id=idle, sequence=1))
-    replica.ok(write(create("Person"), session_id=used, sequence=1, time_ms=2000))
+    replica.apply_ok(write(create("Person"), session_id=idle, sequence=1))
+    replica.apply_ok(write(create("Person"), session_id=used, sequence=1, time_ms=2000))
     before = write(create("Person"), session_id=idle, sequence=2, time_ms=1000 + HOUR)
     assert replica(before)[0].failure.reason == "SESSION_EXPIRED"
     assert replica.write(create("Person"), session_id=used, sequence=2).HasField("write")
     replica.reopen()
     assert replica.write(create("Person"), session_id=idle, sequence=1).failure.reason == "SESSION_EXPIRED"
-    assert kept(replica) == 2
+    assert count_outcomes(replica) == 2
 
 
 def test_sessions_of_one_entry_differ(replica: Replica) -> None:
     request = command(open_session=record_pb2.OpenSessionRequest())
-    outcomes = replica.ok(request, request, request)
+    outcomes = replica.apply_ok(request, request, request)
     assert len({outcome.open_session.session_id for outcome in outcomes}) == 3
 
 
 def test_sessions_are_bounded(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
     opened = [open_session(replica) for _ in range(3)]
-    found = [keys.session_of(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
+    found = [keys.parse_session_key(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
     assert found == opened[1:]
 
 
-def test_the_session_that_gives_way_is_the_same_after_a_restart(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_evicted_session_is_the_same_after_restart(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     # All at one log time: the order of use is in memory only.
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
     first, second = open_session(replica), open_session(replica)
     replica.write(create("Person"), session_id=first, sequence=1)
     third = open_session(replica)
-    found = [keys.session_of(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
+    found = [keys.parse_session_key(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
     assert found == [second, third]
 
 
@@ -232,39 +232,39 @@ def test_outcomes_of_all_sessions_are_bounded(
     # The one unused for longest gave way, and nothing is left of it.
     held = [len(value) for _, value in replica.state.store.engine.scan(META, b"o", b"p")]
     assert 0 < (len(held) if name == "OUTCOMES" else sum(held)) <= bound
-    found = [keys.session_of(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
+    found = [keys.parse_session_key(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]
     assert opened[0] not in found
     assert found == opened[-len(found) :]
     again = write(create("Person"), session_id=opened[3], sequence=2)
     assert replica(again)[0].HasField("write")
-    assert len(replica.bodies(6)) == 7
+    assert len(replica.read_bodies(6)) == 7
 
 
-def test_one_session_alone_keeps_to_the_bound_of_all(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_session_obeys_global_outcome_limit(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "OUTCOMES", 3)
     session = open_session(replica)
     writes = [write(create("Person"), session_id=session, sequence=n) for n in (1, 2, 3, 4, 5)]
-    replica.ok(*writes)
+    replica.apply_ok(*writes)
     replica.reopen()
-    assert kept(replica) == 3
+    assert count_outcomes(replica) == 3
     assert [outcome.failure.reason for outcome in replica(*writes)] == ["OUTCOME_FORGOTTEN"] * 2 + [""] * 3
-    assert len(replica.bodies(6)) == 5
+    assert len(replica.read_bodies(6)) == 5
 
 
-def test_sessions_come_with_a_checkpoint(replica: Replica, tmp_path: Path) -> None:
+def test_sessions_survive_state_transfer(replica: Replica, tmp_path: Path) -> None:
     session = open_session(replica)
     ada = write(create("Person", name="Ada"), session_id=session, sequence=1)
-    first = replica.ok(ada)
-    replica.state.checkpoint(tmp_path / "sent")
+    first = replica.apply_ok(ada)
+    replica.state.create_checkpoint(tmp_path / "sent")
     behind = Replica(tmp_path / "behind", node_id=2)
-    behind.state.install(tmp_path / "sent")
-    assert behind.ok(ada) == first
-    assert len(behind.bodies(6)) == 1
+    behind.state.install_checkpoint(tmp_path / "sent")
+    assert behind.apply_ok(ada) == first
+    assert len(behind.read_bodies(6)) == 1
 
 
 def test_a_sequence_is_needed(replica: Replica) -> None:
     session = open_session(replica)
-    before = content(replica.state.store)
+    before = dump_store(replica.state.store)
     assert replica.write(create("Person"), session_id=session).failure.reason == "INVALID_REQUEST"
     assert replica.write(create("Person"), session_id=12345, sequence=1).failure.reason == "SESSION_EXPIRED"
-    assert content(replica.state.store) == before
+    assert dump_store(replica.state.store) == before

@@ -15,9 +15,9 @@ from nodes.data_directory import DataDirectory
 from nodes.state import ReplicatedState, replicated_state
 from nodes.store import CheckpointReader
 from nodes.store.engine import Engine
-from quiesce import durable_files
 from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.v1 import database_pb2, record_pb2
+from quiesce_core.base import durable_files
 from tests.paths import ROOT
 from tests.unit.nodes.state.entries import (
     Entry,
@@ -27,11 +27,11 @@ from tests.unit.nodes.state.entries import (
     change,
     checkpoint_command,
     command,
-    content,
     create,
     create_in,
     delete,
     drain,
+    dump_store,
     entry,
     new_class,
     new_database,
@@ -43,12 +43,12 @@ from tests.unit.nodes.state.entries import (
     write,
 )
 from tests.unit.nodes.state.entries import alter as alter_schema
-from tests.unit.nodes.store.rows import records_in
+from tests.unit.nodes.store.rows import read_page_records
 
 # --- determinism
 
 
-def story(seed: int) -> list[Entry]:
+def generate_entries(seed: int) -> list[Entry]:
     """A log with some of everything, failures included."""
     rng = random.Random(seed)
     entries = [
@@ -86,7 +86,7 @@ def story(seed: int) -> list[Entry]:
 @settings(max_examples=5, deadline=None)
 @given(seed=st.integers(0, 10_000))
 def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathFactory, seed: int) -> None:
-    entries = story(seed)
+    entries = generate_entries(seed)
     one = ReplicatedState(tmp_path_factory.mktemp("one"), 1)
     answers = one.apply(entries)
     rng = random.Random(seed)
@@ -103,7 +103,7 @@ def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathF
             two.close()
             two = ReplicatedState(directory, 2)
     assert answers_two == answers
-    assert content(two.store, progress=True) == content(one.store, progress=True)
+    assert dump_store(two.store, progress=True) == dump_store(one.store, progress=True)
     assert two.applied == one.applied == (47, 1)
     one.close()
     two.close()
@@ -138,7 +138,7 @@ def test_killed_process_keeps_what_was_applied(tmp_path: Path) -> None:
     assert done.returncode == -signal.SIGKILL, done.stderr
     replica = Replica(tmp_path)
     assert replica.state.applied == (int(done.stdout.split()[-1]), 1)
-    assert len(replica.bodies(6)) == len(replica.index("Person.name")) == 50
+    assert len(replica.read_bodies(6)) == len(replica.read_index("Person.name")) == 50
 
 
 def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,13 +160,13 @@ def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest
         crashed = _crash_at_write(state, writes, entry(3, *commands), monkeypatch)
         state.close()
         state = ReplicatedState(directory, 1)
-        with state.store.view() as view:
+        with state.store.open_view() as view:
             assert view.applied[0] in (2, 3)
             # A view with a part of the entry must not have the index of the state before it.
             part = {person.body for batch in view.scan_cluster("people", 6) for person in batch}
-            assert view.index == (3 if part or view.database("people").indexes else 2)
+            assert view.index == (3 if part or view.get_database("people").indexes else 2)
         state.apply([entry(3, *commands)])
-        assert content(state.store, progress=True) == content(whole.store, progress=True), writes
+        assert dump_store(state.store, progress=True) == dump_store(whole.store, progress=True), writes
         state.close()
         if not crashed:
             return
@@ -217,25 +217,25 @@ except DiskFailed as error:
 """
 
 
-def test_disk_that_takes_no_more(tmp_path: Path) -> None:
+def test_full_disk_stops_the_node_and_keeps_applied_entries(tmp_path: Path) -> None:
     code = FULL.format(directory=str(tmp_path))
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
     assert done.returncode == DiskFailed.exit_code, done.stderr
     assert "The node stops" in done.stderr
     replica = Replica(tmp_path)
     assert replica.state.applied[0] >= int(done.stdout.split()[-1])
-    assert len(replica.bodies(3)) == replica.state.applied[0] - 1
+    assert len(replica.read_bodies(3)) == replica.state.applied[0] - 1
 
 
 # --- marks and checkpoints
 
 
-def test_checkpoint_is_the_mark_exactly(tmp_path: Path) -> None:
+def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=2)
     taken: list[tuple[int, int]] = []
     replica.state.on_checkpoint = lambda epoch, log_position: taken.append((epoch, log_position.index))
-    replica.ok(new_database())
-    [outcome] = replica.ok(drain(2))
+    replica.apply_ok(new_database())
+    [outcome] = replica.apply_ok(drain(2))
     epoch = outcome.lease.epoch
     entries = [
         entry(3, write(create_in(3, b'{"n":1}'))),
@@ -248,18 +248,18 @@ def test_checkpoint_is_the_mark_exactly(tmp_path: Path) -> None:
     assert taken == [(epoch, 4)]
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (4, 1)
-        [database] = reader.databases()
-        bodies = [record.body for record in records_in(reader, database.id, 3, 0)]
+        [database] = reader.list_databases()
+        bodies = [record.body for record in read_page_records(reader, database.id, 3, 0)]
         assert bodies == [b'{"n":1}', b'{"n":2}', b'{"n":3}']
-        assert list(reader.pages(database.id)) == [(3, 0, 4)]
+        assert list(reader.iter_page_stamps(database.id)) == [(3, 0, 4)]
         assert database.clusters[3].records == 3
-    assert len(replica.bodies(3)) == 4
+    assert len(replica.read_bodies(3)) == 4
     # A later mark of the same lease takes its place; the end of the lease removes it.
-    replica.ok(checkpoint_command(epoch))
+    replica.apply_ok(checkpoint_command(epoch))
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (6, 1)
-    replica.ok(undrain(epoch))
-    assert replica.state.checkpoints.epochs() == []
+    replica.apply_ok(undrain(epoch))
+    assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
@@ -269,76 +269,76 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
         raise AssertionError("clients would wait for this")
 
     replica = Replica(tmp_path)
-    [outcome] = replica.ok(drain(1))
+    [outcome] = replica.apply_ok(drain(1))
     for name in ("checkpoint", "flush", "sync"):
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
     data = DataDirectory(tmp_path)
     replica.state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
-    replica.ok(checkpoint_command(outcome.lease.epoch))
+    replica.apply_ok(checkpoint_command(outcome.lease.epoch))
     monkeypatch.undo()
-    assert data.checkpoint(outcome.lease.epoch) is not None
+    assert data.find_checkpoint(outcome.lease.epoch) is not None
 
 
 def test_other_replicas_take_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
-    replica.ok(drain(2))
-    assert replica.ok(checkpoint_command(1))[0].HasField("log_position")
-    assert replica.state.checkpoints.epochs() == []
+    replica.apply_ok(drain(2))
+    assert replica.apply_ok(checkpoint_command(1))[0].HasField("log_position")
+    assert replica.state.checkpoints.list_epochs() == []
 
 
-def test_lease_given_back_in_the_marks_entry_leaves_no_checkpoint(tmp_path: Path) -> None:
+def test_lease_released_in_checkpoint_entry_leaves_no_checkpoint(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(drain(1))
-    replica.ok(checkpoint_command(1), undrain(1))
-    assert replica.state.checkpoints.epochs() == []
+    replica.apply_ok(drain(1))
+    replica.apply_ok(checkpoint_command(1), undrain(1))
+    assert replica.state.checkpoints.list_epochs() == []
 
 
 def test_start_removes_checkpoints_of_ended_leases(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(drain(1, ttl_ms=1000))
-    replica.ok(checkpoint_command(1))
+    replica.apply_ok(drain(1, ttl_ms=1000))
+    replica.apply_ok(checkpoint_command(1))
     for name in ("77", ".1.part"):
         (tmp_path / "checkpoints" / name).mkdir()
     replica.reopen()
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["1"]
-    replica.ok(undrain(1))
+    replica.apply_ok(undrain(1))
     assert list((tmp_path / "checkpoints").iterdir()) == []
 
 
-def test_every_voter_keeps_a_checkpoint_to_attest_until_the_lease_ends(tmp_path: Path) -> None:
+def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Path) -> None:
     replicas = [Replica(tmp_path / str(node), node_id=node) for node in (1, 2, 3)]
     for replica in replicas:
-        replica.ok(adopt(1, 2), change(add=(3, "n:3")))
-        replica.ok(new_database())
-        replica.ok(drain(2))
-        (outcome,) = replica.ok(checkpoint_command(3, verify=True))
+        replica.apply_ok(adopt(1, 2), change(add=(3, "n:3")))
+        replica.apply_ok(new_database())
+        replica.apply_ok(drain(2))
+        (outcome,) = replica.apply_ok(checkpoint_command(3, verify=True))
         assert outcome.log_position.index == 4
-        replica.ok(new_database("after"))
+        replica.apply_ok(new_database("after"))
     # The third has no vote.
-    assert [replica.state.checkpoints.epochs() for replica in replicas] == [[3], [3], []]
+    assert [replica.state.checkpoints.list_epochs() for replica in replicas] == [[3], [3], []]
     for replica in replicas[:2]:
-        with CheckpointReader(replica.state.checkpoints.path(3)) as reader:
+        with CheckpointReader(replica.state.checkpoints.get_path(3)) as reader:
             assert reader.applied == (4, 1)
-            assert [database.name for database in reader.databases()] == ["people"]
+            assert [database.name for database in reader.list_databases()] == ["people"]
         # A renewal is not its end, nor is a restart.
-        replica.ok(renew(3, 60_000))
+        replica.apply_ok(renew(3, 60_000))
         replica.reopen()
-        assert replica.state.checkpoints.epochs() == [3]
-        replica.ok(undrain(3))
-        assert replica.state.checkpoints.epochs() == []
+        assert replica.state.checkpoints.list_epochs() == [3]
+        replica.apply_ok(undrain(3))
+        assert replica.state.checkpoints.list_epochs() == []
 
 
-def test_a_node_without_room_declines_to_attest_but_not_to_be_backed_up(tmp_path: Path) -> None:
+def test_full_node_skips_verification_checkpoint_but_not_its_own(tmp_path: Path) -> None:
     replica = Replica(tmp_path, node_id=1)
     replica.state.may_verify = lambda: False
-    replica.ok(drain(2))
-    replica.ok(checkpoint_command(1, verify=True))
-    assert replica.state.checkpoints.epochs() == []
-    replica.ok(undrain(1))
-    replica.ok(drain(1))
-    replica.ok(checkpoint_command(4, verify=True))
-    assert replica.state.checkpoints.epochs() == [4]
+    replica.apply_ok(drain(2))
+    replica.apply_ok(checkpoint_command(1, verify=True))
+    assert replica.state.checkpoints.list_epochs() == []
+    replica.apply_ok(undrain(1))
+    replica.apply_ok(drain(1))
+    replica.apply_ok(checkpoint_command(4, verify=True))
+    assert replica.state.checkpoints.list_epochs() == [4]
 
 
 # --- installing a state from the leader
@@ -346,39 +346,39 @@ def test_a_node_without_room_declines_to_attest_but_not_to_be_backed_up(tmp_path
 
 def test_install_replaces_everything(tmp_path: Path) -> None:
     leader = Replica(tmp_path / "leader")
-    leader.ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), drain(1))
+    leader.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")), drain(1))
     leader.write(create("Person", name="Ada"))
     follower = Replica(tmp_path / "follower", node_id=2)
-    follower.ok(new_database("stale"))
+    follower.apply_ok(new_database("stale"))
     told: list[object] = []
     follower.state.on_lease_changed = told.append
-    made = leader.state.checkpoint(tmp_path / "sent")
+    made = leader.state.create_checkpoint(tmp_path / "sent")
     assert (made.index, made.term) == leader.state.applied == (2, 1)
-    old = follower.state.store.view()
-    follower.state.install(tmp_path / "sent")
+    old = follower.state.store.open_view()
+    follower.state.install_checkpoint(tmp_path / "sent")
     assert follower.state.applied == (2, 1)
     assert told == [leader.state.store.state.lease]
     # A view that was open finishes on what it saw; its directory goes with it.
-    assert [database.name for database in old.databases()] == ["stale"]
+    assert [database.name for database in old.list_databases()] == ["stale"]
     old.close()
     names = sorted(path.name for path in (tmp_path / "follower" / "store").iterdir())
     assert names == ["CURRENT", "store-2"]
-    assert content(follower.state.store, progress=True) == content(leader.state.store, progress=True)
+    assert dump_store(follower.state.store, progress=True) == dump_store(leader.state.store, progress=True)
     more = entry(3, write(create("Person", name="Bob")))
     assert follower.state.apply([more]) == leader.state.apply([more])
     follower.reopen()
-    assert content(follower.state.store, progress=True) == content(leader.state.store, progress=True)
+    assert dump_store(follower.state.store, progress=True) == dump_store(leader.state.store, progress=True)
 
 
-def test_crash_while_installing_leaves_the_old_or_the_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_during_install_leaves_old_or_new_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Replica(tmp_path / "leader")
-    leader.ok(new_database("new"))
+    leader.apply_ok(new_database("new"))
     steps = [name for name in ("sync_tree", "sync_directory", "write_durably") for _ in range(2)]
     for number, step in enumerate(steps):
         follower = Replica(tmp_path / f"follower-{number}", node_id=2)
-        follower.ok(new_database("old"))
+        follower.apply_ok(new_database("old"))
         sent = tmp_path / f"sent-{number}"
-        leader.state.checkpoint(sent)
+        leader.state.create_checkpoint(sent)
         real, calls = getattr(durable_files, step), 0
 
         def die(*args: object, real: object = real, number: int = number) -> None:
@@ -392,29 +392,29 @@ def test_crash_while_installing_leaves_the_old_or_the_new(tmp_path: Path, monkey
         with monkeypatch.context() as patch:
             patch.setattr(durable_files, step, die)
             with pytest.raises(_Crash):
-                follower.state.install(sent)
+                follower.state.install_checkpoint(sent)
         follower.reopen()
-        with follower.state.store.view() as view:
+        with follower.state.store.open_view() as view:
             expected = "new" if (step, number % 2) == ("write_durably", 1) else "old"
-            assert [database.name for database in view.databases()] == [expected], step
+            assert [database.name for database in view.list_databases()] == [expected], step
         follower.state.close()
 
 
-def test_install_of_what_is_no_checkpoint_keeps_the_old(tmp_path: Path) -> None:
+def test_install_of_invalid_checkpoint_keeps_old_state(tmp_path: Path) -> None:
     replica = Replica(tmp_path / "data")
-    replica.ok(new_database())
+    replica.apply_ok(new_database())
     (tmp_path / "sent").mkdir()
     (tmp_path / "sent" / "000001.sst").write_bytes(b"nonsense")
     with pytest.raises(DamagedStore):
-        replica.state.install(tmp_path / "sent")
+        replica.state.install_checkpoint(tmp_path / "sent")
     assert replica.write(create_in(3, b"{}")).HasField("write")
 
 
 def test_durable_index(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    assert replica.state.durable_index() == 0
-    replica.ok(new_database())
-    assert replica.state.durable_index() == 1
+    assert replica.state.sync_applied_entries() == 0
+    replica.apply_ok(new_database())
+    assert replica.state.sync_applied_entries() == 1
 
 
 @pytest.fixture
@@ -430,27 +430,31 @@ def syncs(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     return seen
 
 
-def test_after_so_many_entries(tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_is_synced_after_entry_threshold(
+    tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(replicated_state, "SYNC_ENTRIES", 10)
     replica = Replica(tmp_path)
     for number in range(9):
-        replica.ok(tick(number))
+        replica.apply_ok(tick(number))
     assert not syncs
     for number in range(11):
-        replica.ok(tick(number))
+        replica.apply_ok(tick(number))
     assert len(syncs) == 2
 
 
-def test_after_so_many_bytes(tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_is_synced_after_byte_threshold(
+    tmp_path: Path, syncs: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(replicated_state, "SYNC_BYTES", 10_000)
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter_schema(new_class("Person")))
+    replica.apply_ok(new_database(), alter_schema(new_class("Person")))
     for _ in range(9):
-        replica.ok(write(create("Person", text="x" * 1000)))
+        replica.apply_ok(write(create("Person", text="x" * 1000)))
     assert not syncs
-    replica.ok(write(create("Person", text="x" * 1000)))
+    replica.apply_ok(write(create("Person", text="x" * 1000)))
     assert len(syncs) == 1
     # Asked for by the log, it counts as well.
-    replica.state.durable_index()
-    replica.ok(write(create("Person", text="x" * 9000)))
+    replica.state.sync_applied_entries()
+    replica.apply_ok(write(create("Person", text="x" * 9000)))
     assert len(syncs) == 2

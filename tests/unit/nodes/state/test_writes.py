@@ -20,14 +20,14 @@ from tests.unit.nodes.state.entries import (
     Replica,
     alter,
     body,
-    content,
     create,
     create_in,
     delete,
+    dump_store,
+    extract_field,
     new_class,
     new_database,
     new_index,
-    texts,
     update,
     write,
 )
@@ -39,13 +39,13 @@ PERSON = 6
 def people(tmp_path: Path) -> Replica:
     """A database with the class Person (cluster 6), unique by name."""
     replica = Replica(tmp_path)
-    replica.ok(new_database(), alter(new_class("Person"), new_index("Person", "name")))
+    replica.apply_ok(new_database(), alter(new_class("Person"), new_index("Person", "name")))
     return replica
 
 
 def stamps(replica: Replica) -> dict[tuple[int, int], int]:
     found = {}
-    for key, value in replica.state.store.engine.scan(PAGES, b"", keys.after(b"")):
+    for key, value in replica.state.store.engine.scan(PAGES, b"", keys.get_prefix_end(b"")):
         _, cluster, page = keys.RECORD.unpack(key)
         found[cluster, page] = keys.STAMP.unpack(value)[0]
     return found
@@ -57,9 +57,9 @@ def test_create_update_delete(people: Replica) -> None:
     assert written.index == people.state.applied[0]
     changed = people.write(update(6, 0, body("Person", name="Ann"), 1), delete(6, 1, 1)).write
     assert [(r.position, r.version) for r in changed.written] == [(0, 2), (1, 1)]
-    assert people.bodies(PERSON) == [body("Person", name="Ann")]
-    with people.state.store.view() as view:
-        cluster = view.database("people").clusters[PERSON]
+    assert people.read_bodies(PERSON) == [body("Person", name="Ann")]
+    with people.state.store.open_view() as view:
+        cluster = view.get_database("people").clusters[PERSON]
         assert (cluster.records, cluster.next_position) == (1, 2)
         [match] = view.lookup("people", "Person.name", [b'["Ann"]'], 10)
         assert [(r.position, r.version) for r in match.records] == [(0, 2)]
@@ -69,7 +69,7 @@ def test_create_update_delete(people: Replica) -> None:
 def test_body_is_kept_byte_by_byte(people: Replica) -> None:
     raw = '{ "@class" : "person","name":"Zoë", "n": 1.10E+2,"@fieldTypes":"n=c"}'.encode()
     people.write(create_in(PERSON, raw))
-    assert people.bodies(PERSON) == [raw]
+    assert people.read_bodies(PERSON) == [raw]
 
 
 def test_positions_are_never_used_again(people: Replica) -> None:
@@ -78,15 +78,15 @@ def test_positions_are_never_used_again(people: Replica) -> None:
     assert people.write(create("Person", name="Ada")).write.written[0].position == 1
 
 
-def test_a_batch_sees_itself(people: Replica) -> None:
+def test_batch_sees_its_own_writes(people: Replica) -> None:
     people.write(create("Person", name="Ada"), update(PERSON, 0, body("Person", name="Bob")), delete(PERSON, 0))
-    assert people.bodies(PERSON) == []
-    assert people.index("Person.name") == []
+    assert people.read_bodies(PERSON) == []
+    assert people.read_index("Person.name") == []
 
 
 def test_failed_batch_leaves_no_trace(people: Replica) -> None:
     people.write(create("Person", name="Ada"))
-    reason, fields = people.refused(write(create("Person", name="Bob"), create("Person", name="Ada")))
+    reason, fields = people.apply_refused(write(create("Person", name="Bob"), create("Person", name="Ada")))
     assert (reason, fields) == (
         "DUPLICATE_KEY",
         {"key": '"Ada"', "index": "Person.name", "rid": "#6:0", "other": "#6:2"},
@@ -102,7 +102,7 @@ def test_failure_within_an_entry_does_not_touch_its_neighbours(people: Replica) 
         write(create("Person", name="Bob")),
     )
     assert [outcome.WhichOneof("outcome") for outcome in outcomes] == ["write", "failure", "write"]
-    assert texts(people.bodies(PERSON), "name") == ["Ada", "Bob"]
+    assert extract_field(people.read_bodies(PERSON), "name") == ["Ada", "Bob"]
 
 
 def test_unique_keys_within_a_batch(people: Replica) -> None:
@@ -112,39 +112,39 @@ def test_unique_keys_within_a_batch(people: Replica) -> None:
     assert people.write(create("Person", name="Bob"), delete(PERSON, 1)).HasField("write")
     swap = (update(PERSON, 2, body("Person", name="Bob")), update(PERSON, 3, body("Person", name="Ada")))
     assert people.write(*swap).HasField("write")
-    assert [rid[1:] for rid in people.index("Person.name")] == [(PERSON, 3), (PERSON, 2)]
-    assert people.refused(write(create("Person", name="x"), create("Person", name="x")))[0] == "DUPLICATE_KEY"
+    assert [rid[1:] for rid in people.read_index("Person.name")] == [(PERSON, 3), (PERSON, 2)]
+    assert people.apply_refused(write(create("Person", name="x"), create("Person", name="x")))[0] == "DUPLICATE_KEY"
 
 
 def test_null_is_a_key_unless_ignored(people: Replica) -> None:
     people.write(create("Person"))
-    assert people.refused(write(create("Person", name=None)))[1]["key"] == "null"
-    people.ok(alter(new_index("Person", "mail", nulls_ignored=True)))
-    assert people.index("Person.mail") == []
+    assert people.apply_refused(write(create("Person", name=None)))[1]["key"] == "null"
+    people.apply_ok(alter(new_index("Person", "mail", nulls_ignored=True)))
+    assert people.read_index("Person.mail") == []
 
 
-def test_dictionary_is_taken_over(people: Replica) -> None:
-    people.ok(alter(new_class("Word"), new_index("Word", "w", kind="DICTIONARY")))
+def test_dictionary_key_goes_to_last_writer(people: Replica) -> None:
+    people.apply_ok(alter(new_class("Word"), new_index("Word", "w", kind="DICTIONARY")))
     people.write(create("Word", w="a"), create("Word", w="a"))
-    [(_, cluster, position)] = people.index("Word.w")
+    [(_, cluster, position)] = people.read_index("Word.w")
     assert position == 1
     # The one that was overtaken does not take the entry with it.
     people.write(delete(cluster, 0))
-    assert [rid[2] for rid in people.index("Word.w")] == [1]
+    assert [rid[2] for rid in people.read_index("Word.w")] == [1]
 
 
 def test_stale_version_and_unknown_records(people: Replica) -> None:
     people.write(create("Person", name="Ada"))
-    assert people.refused(write(update(PERSON, 0, body("Person"), 7))) == (
+    assert people.apply_refused(write(update(PERSON, 0, body("Person"), 7))) == (
         "STALE_VERSION",
         {"rid": "#6:0", "actual": "1", "expected": "7"},
     )
-    assert people.refused(write(delete(PERSON, 0, 2)))[0] == "STALE_VERSION"
-    assert people.refused(write(delete(PERSON, 9)))[0] == "UNKNOWN_RECORD"
-    assert people.refused(write(delete(99, 0)))[0] == "UNKNOWN_RECORD_CLUSTER"
-    assert people.refused(write(delete(1 << 31, 0)))[0] == "UNKNOWN_RECORD_CLUSTER"
-    assert people.refused(write(create("Nobody")))[0] == "UNKNOWN_CLASS"
-    assert people.refused(write(create("Person"), database="none"))[0] == "UNKNOWN_DATABASE"
+    assert people.apply_refused(write(delete(PERSON, 0, 2)))[0] == "STALE_VERSION"
+    assert people.apply_refused(write(delete(PERSON, 9)))[0] == "UNKNOWN_RECORD"
+    assert people.apply_refused(write(delete(99, 0)))[0] == "UNKNOWN_RECORD_CLUSTER"
+    assert people.apply_refused(write(delete(1 << 31, 0)))[0] == "UNKNOWN_RECORD_CLUSTER"
+    assert people.apply_refused(write(create("Nobody")))[0] == "UNKNOWN_CLASS"
+    assert people.apply_refused(write(create("Person"), database="none"))[0] == "UNKNOWN_DATABASE"
 
 
 @pytest.mark.parametrize(
@@ -163,8 +163,8 @@ def test_stale_version_and_unknown_records(people: Replica) -> None:
         b'{"@class":"V"}',
     ],
 )
-def test_what_is_no_document_of_the_cluster_is_refused(people: Replica, raw: bytes) -> None:
-    assert people.refused(write(create_in(PERSON, raw)))[0] == "INVALID_DOCUMENT"
+def test_body_that_is_no_document_of_cluster_class_is_refused(people: Replica, raw: bytes) -> None:
+    assert people.apply_refused(write(create_in(PERSON, raw)))[0] == "INVALID_DOCUMENT"
 
 
 def test_brackets_in_strings_are_no_nesting(people: Replica) -> None:
@@ -173,16 +173,16 @@ def test_brackets_in_strings_are_no_nesting(people: Replica) -> None:
 
 def test_blobs_and_documents_without_class(people: Replica) -> None:
     people.write(create_in(3, b"\x00\xff", BLOB), create_in(3, b'{"a":1}'))
-    assert people.bodies(3) == [b"\x00\xff", b'{"a":1}']
+    assert people.read_bodies(3) == [b"\x00\xff", b'{"a":1}']
     people.write(update(3, 0, b"\x01"))
-    assert people.bodies(3)[0] == b"\x01"
-    assert people.refused(write(create_in(PERSON, b"\x00", BLOB)))[0] == "INVALID_REQUEST"
-    assert people.refused(write(create_in(3, body("Person"))))[0] == "INVALID_DOCUMENT"
+    assert people.read_bodies(3)[0] == b"\x01"
+    assert people.apply_refused(write(create_in(PERSON, b"\x00", BLOB)))[0] == "INVALID_REQUEST"
+    assert people.apply_refused(write(create_in(3, body("Person"))))[0] == "INVALID_DOCUMENT"
 
 
 def test_abstract_class_holds_no_records(people: Replica) -> None:
-    people.ok(alter(new_class("Shape", abstract=True)))
-    assert people.refused(write(create("Shape")))[0] == "INVALID_REQUEST"
+    people.apply_ok(alter(new_class("Shape", abstract=True)))
+    assert people.apply_refused(write(create("Shape")))[0] == "INVALID_REQUEST"
 
 
 def test_pages_are_stamped_with_the_last_entry_that_touched_them(people: Replica) -> None:
@@ -199,21 +199,23 @@ def test_pages_are_stamped_with_the_last_entry_that_touched_them(people: Replica
 
 
 def test_subclass_records_are_in_the_indexes_of_the_superclass(people: Replica) -> None:
-    people.ok(alter(new_class("Employee", super_classes=["person"]), new_index("Person", "city", kind="NOTUNIQUE")))
+    people.apply_ok(
+        alter(new_class("Employee", super_classes=["person"]), new_index("Person", "city", kind="NOTUNIQUE"))
+    )
     people.write(create("Person", name="Ada", city="Rome"), create("Employee", name="Bob", city="Rome"))
-    assert [rid[1:] for rid in people.index("Person.city")] == [(6, 0), (7, 0)]
-    assert people.refused(write(create("Employee", name="Ada")))[1]["rid"] == "#6:0"
-    with people.state.store.view() as view:
-        assert view.class_clusters("people", "PERSON") == [6, 7]
+    assert [rid[1:] for rid in people.read_index("Person.city")] == [(6, 0), (7, 0)]
+    assert people.apply_refused(write(create("Employee", name="Ada")))[1]["rid"] == "#6:0"
+    with people.state.store.open_view() as view:
+        assert view.list_class_clusters("people", "PERSON") == [6, 7]
         [match] = view.lookup("people", "Person.city", [b'["Rome"]'], 1)
         assert len(match.records) == 1
         assert match.truncated
 
 
 def test_a_lookup_stops_at_its_size_but_returns_a_single_larger_record(people: Replica) -> None:
-    people.ok(alter(new_index("Person", "city", kind="NOTUNIQUE")))
+    people.apply_ok(alter(new_index("Person", "city", kind="NOTUNIQUE")))
     people.write(*[create("Person", name=f"{number:0500}", city=f"{number % 2}") for number in range(6)])
-    with people.state.store.view() as view:
+    with people.state.store.open_view() as view:
         for size, found in ((1, [1, 0]), (1_500, [2, 0]), (2_500, [3, 1]), (10_000, [3, 3])):
             matches = view.lookup("people", "Person.city", [b'["0"]', b'["1"]'], 0, size)
             assert [len(match.records) for match in matches] == found
@@ -224,7 +226,7 @@ def test_a_lookup_stops_at_its_size_but_returns_a_single_larger_record(people: R
 def test_indexes_by_item_and_by_map_key(people: Replica) -> None:
     tags = db.IndexField(name="tags", key_type="STRING", by=db.IndexField.BY_ITEM)
     names = db.IndexField(name="names", key_type="STRING", by=db.IndexField.BY_MAP_KEY)
-    people.ok(
+    people.apply_ok(
         alter(
             new_class("Tagged"),
             new_index("Tagged", "tags", kind="NOTUNIQUE", fields=[tags]),
@@ -232,25 +234,25 @@ def test_indexes_by_item_and_by_map_key(people: Replica) -> None:
         )
     )
     people.write(create("Tagged", tags=["a", "b", "a"], names={"x": 1, "@type": "d"}), create("Tagged", tags=[]))
-    assert [key for key, _, _ in people.index("Tagged.tags")] == [b"\x02a\0\0", b"\x02b\0\0"]
-    assert [key for key, _, _ in people.index("Tagged.names")] == [b"\x02x\0\0"]
+    assert [key for key, _, _ in people.read_index("Tagged.tags")] == [b"\x02a\0\0", b"\x02b\0\0"]
+    assert [key for key, _, _ in people.read_index("Tagged.names")] == [b"\x02x\0\0"]
     people.write(update(7, 0, body("Tagged", tags=["b", "c"], names={"y": 1})))
-    assert [key for key, _, _ in people.index("Tagged.tags")] == [b"\x02b\0\0", b"\x02c\0\0"]
-    assert people.refused(write(create("Tagged", tags="text")))[0] == "INVALID_DOCUMENT"
+    assert [key for key, _, _ in people.read_index("Tagged.tags")] == [b"\x02b\0\0", b"\x02c\0\0"]
+    assert people.apply_refused(write(create("Tagged", tags="text")))[0] == "INVALID_DOCUMENT"
 
 
 def test_composite_unique_key(people: Replica) -> None:
-    people.ok(alter(new_class("Seat"), new_index("Seat", "row", "place")))
+    people.apply_ok(alter(new_class("Seat"), new_index("Seat", "row", "place")))
     people.write(create("Seat", row="a", place="1"), create("Seat", row="a", place="2"))
-    assert people.refused(write(create("Seat", row="a", place="2")))[1]["key"] == '["a", "2"]'
+    assert people.apply_refused(write(create("Seat", row="a", place="2")))[1]["key"] == '["a", "2"]'
 
 
 def test_decimal_keys_are_exact(people: Replica) -> None:
     price = db.IndexField(name="price", key_type="DECIMAL")
-    people.ok(alter(new_class("Item"), new_index("Item", "price", fields=[price])))
+    people.apply_ok(alter(new_class("Item"), new_index("Item", "price", fields=[price])))
     near = b'{"@class":"Item","price":0.1000000000000000000001}'
     assert people.write(create("Item", price=0.1), create_in(7, near)).HasField("write")
-    assert people.refused(write(create_in(7, near)))[1]["key"].strip('"') == "0.1000000000000000000001"
+    assert people.apply_refused(write(create_in(7, near)))[1]["key"].strip('"') == "0.1000000000000000000001"
 
 
 CONSTRAINTS = [
@@ -274,23 +276,25 @@ CONSTRAINTS = [
 
 @pytest.mark.parametrize(("declared", "fields", "detail"), CONSTRAINTS)
 def test_constraints(people: Replica, declared: db.PropertyDefinition, fields: dict[str, object], detail: str) -> None:
-    people.ok(alter(new_class("Base", abstract=True, properties=[declared]), new_class("C", super_classes=["Base"])))
-    reason, given = people.refused(write(create("C", **fields)))
+    people.apply_ok(
+        alter(new_class("Base", abstract=True, properties=[declared]), new_class("C", super_classes=["Base"]))
+    )
+    reason, given = people.apply_refused(write(create("C", **fields)))
     assert (reason, given["property"], given["class_name"]) == ("CONSTRAINT_VIOLATED", "p", "Base")
     assert detail in given["detail"]
 
 
 def test_nan_is_a_double(people: Replica) -> None:
     bounded = db.PropertyDefinition(name="p", type="DOUBLE", min="1", max="2")
-    people.ok(alter(new_class("C", properties=[bounded]), new_index("C", "p")))
+    people.apply_ok(alter(new_class("C", properties=[bounded]), new_index("C", "p")))
     assert people.write(create("C", p="NaN")).HasField("write")
 
 
 def test_read_only(people: Replica) -> None:
-    people.ok(alter(new_class("C", properties=[db.PropertyDefinition(name="p", type="LONG", read_only=True)])))
+    people.apply_ok(alter(new_class("C", properties=[db.PropertyDefinition(name="p", type="LONG", read_only=True)])))
     people.write(create("C", p=1, q=1))
     assert people.write(update(7, 0, body("C", p=1, q=2))).HasField("write")
-    assert people.refused(write(update(7, 0, body("C", p=2))))[0] == "CONSTRAINT_VIOLATED"
+    assert people.apply_refused(write(update(7, 0, body("C", p=2))))[0] == "CONSTRAINT_VIOLATED"
 
 
 def test_a_record_may_expect_its_position(people: Replica) -> None:
@@ -298,22 +302,25 @@ def test_a_record_may_expect_its_position(people: Replica) -> None:
     first = people.write(create_in(3, b"{}", position=0)).write.written[0]
     assert (first.position, first.version) == (0, 1)
     # The whole batch is refused where others were quicker, and nothing of it stays.
-    before = content(people.state.store)
-    assert people.refused(write(create_in(3, link, position=1), create_in(3, b"{}", position=1)))[0] == "POSITION_TAKEN"
-    assert people.refused(write(create_in(3, name, position=0)))[0] != ""
-    assert people.refused(write(create_in(3, b"{}", position=5)))[0] == "POSITION_TAKEN"
-    assert content(people.state.store) == before
+    before = dump_store(people.state.store)
+    assert (
+        people.apply_refused(write(create_in(3, link, position=1), create_in(3, b"{}", position=1)))[0]
+        == "POSITION_TAKEN"
+    )
+    assert people.apply_refused(write(create_in(3, name, position=0)))[0] != ""
+    assert people.apply_refused(write(create_in(3, b"{}", position=5)))[0] == "POSITION_TAKEN"
+    assert dump_store(people.state.store) == before
     both = people.write(create_in(3, b'{"next":"#3:2"}', position=1), create_in(3, b"{}", position=2))
     assert [record.position for record in both.write.written] == [1, 2]
 
 
 def test_records_of_equal_prefix_databases_do_not_mix(people: Replica) -> None:
-    people.ok(new_database("other"))
+    people.apply_ok(new_database("other"))
     people.write(create_in(3, b'{"a":1}'))
     people.write(create_in(3, b'{"b":1}'), database="other")
-    assert people.bodies(3) == [b'{"a":1}']
-    assert people.bodies(3, "other") == [b'{"b":1}']
-    assert len(list(people.state.store.engine.scan(RECORDS, b"", keys.after(b"")))) == 2
+    assert people.read_bodies(3) == [b'{"a":1}']
+    assert people.read_bodies(3, "other") == [b'{"b":1}']
+    assert len(list(people.state.store.engine.scan(RECORDS, b"", keys.get_prefix_end(b"")))) == 2
 
 
 # The clusters of the two classes; names are unique over both, through their super-class.
@@ -324,9 +331,9 @@ INDEX = "Animal.name"
 def animals(directory: Path) -> Replica:
     replica = Replica(directory)
     classes = [new_class(name, super_classes=["Animal"]) for name in CLUSTERS]
-    replica.ok(new_database(), alter(new_class("Animal", abstract=True), *classes, new_index("Animal", "name")))
-    with replica.state.store.view() as view:
-        found = {each.name: each.default_cluster_id for each in view.database("people").classes}
+    replica.apply_ok(new_database(), alter(new_class("Animal", abstract=True), *classes, new_index("Animal", "name")))
+    with replica.state.store.open_view() as view:
+        found = {each.name: each.default_cluster_id for each in view.get_database("people").classes}
     assert {name: found[name] for name in CLUSTERS} == CLUSTERS
     return replica
 
@@ -394,9 +401,9 @@ def operation(kind: str, *what: Any) -> record_pb2.Operation:
     return delete(cluster, position, what[1]) if kind == "delete" else expect(RID(cluster, position), version=what[1])
 
 
-def state_of(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]], dict[str, tuple[int, int]]]:
+def read_state(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]], dict[str, tuple[int, int]]]:
     """Return the records, and what the index says."""
-    with replica.state.store.view() as view:
+    with replica.state.store.open_view() as view:
         records = {
             (cluster, record.position): (record.version, json.loads(record.body)["name"])
             for cluster in CLUSTERS.values()
@@ -413,22 +420,22 @@ def state_of(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]], 
 
 @settings(max_examples=40, deadline=None)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=6), min_size=1, max_size=8))
-def test_batches_do_what_the_model_says(
+def test_batches_match_the_model(
     tmp_path_factory: pytest.TempPathFactory, batches: list[list[tuple[Any, ...]]]
 ) -> None:
     replica, model = animals(tmp_path_factory.mktemp("animals")), Model()
     for batch in batches:
-        before = content(replica.state.store)
+        before = dump_store(replica.state.store)
         outcome = replica.write(*(operation(*each) for each in batch))
         after = model.after(batch)
         if isinstance(after, str):
             assert outcome.failure.reason == after
-            assert content(replica.state.store) == before
+            assert dump_store(replica.state.store) == before
         else:
             assert outcome.HasField("write"), outcome
             assert len(outcome.write.written) == len(batch)
             model = after
-        records, index = state_of(replica)
+        records, index = read_state(replica)
         assert records == model.records
         assert index == {name: rid for rid, (_, name) in model.records.items()}
     replica.state.close()
@@ -441,42 +448,42 @@ def replica(tmp_path: Path) -> Replica:
 
 def test_a_duplicate_key_names_the_index_the_key_and_both_records(replica: Replica) -> None:
     replica.write(create("Cat", name="a"))
-    reason, fields = replica.refused(write(create("Dog", name="b"), create("Dog", name="a")))
+    reason, fields = replica.apply_refused(write(create("Dog", name="b"), create("Dog", name="a")))
     assert reason == "DUPLICATE_KEY"
     assert fields["index"] == INDEX
     assert "a" in fields["key"]
     assert (fields["rid"], fields["other"]) == ("#6:0", "#7:1")
     # Inside of one batch, where neither is there yet.
-    _, fields = replica.refused(write(create("Cat", name="z"), create("Dog", name="z")))
+    _, fields = replica.apply_refused(write(create("Cat", name="z"), create("Dog", name="z")))
     assert (fields["rid"], fields["other"]) == ("#6:1", "#7:0")
 
 
-def test_an_index_that_cannot_be_made_names_both_records(replica: Replica) -> None:
-    replica.ok(alter(new_class("Fish")))
+def test_failed_index_creation_names_both_records(replica: Replica) -> None:
+    replica.apply_ok(alter(new_class("Fish")))
     replica.write(create("Fish", name="a"), create("Fish", name="a"))
-    _, fields = replica.refused(alter(new_index("Fish", "name")))
+    _, fields = replica.apply_refused(alter(new_index("Fish", "name")))
     assert (fields["rid"], fields["other"]) == ("#8:0", "#8:1")
 
 
-def test_a_record_is_expected_as_it_is_before_the_batch(replica: Replica) -> None:
+def test_record_precondition_uses_state_before_batch(replica: Replica) -> None:
     replica.write(create("Cat", name="a"))
     changed = replica.write(update(6, 0, body("Cat", name="b")), expect(RID(6, 0), version=1))
     assert [record.version for record in changed.write.written] == [2, 1]
-    assert replica.refused(write(create("Cat", name="c"), expect(RID(6, 1))))[0] == "UNKNOWN_RECORD"
+    assert replica.apply_refused(write(create("Cat", name="c"), expect(RID(6, 1))))[0] == "UNKNOWN_RECORD"
     assert replica.write(delete(6, 0), expect(RID(6, 0))).HasField("write")
 
 
-def test_a_free_key_is_one_before_the_batch(replica: Replica) -> None:
+def test_free_key_precondition_uses_state_before_batch(replica: Replica) -> None:
     replica.write(create("Cat", name="a"))
     # The batch frees it, and still it was not free.
-    reason, fields = replica.refused(write(delete(6, 0), expect_free_key(INDEX, ["a"])))
+    reason, fields = replica.apply_refused(write(delete(6, 0), expect_free_key(INDEX, ["a"])))
     assert (reason, fields["rid"], fields["other"]) == ("DUPLICATE_KEY", "#6:0", "another record")
     # The batch takes it, and it was free.
     assert replica.write(create("Cat", name="b"), expect_free_key(INDEX, ["b"])).HasField("write")
 
 
-def test_expectations_that_cannot_be_checked(replica: Replica) -> None:
-    replica.ok(alter(new_class("Fish"), new_index("Fish", "name", kind="NOTUNIQUE")))
+def test_invalid_preconditions_are_refused(replica: Replica) -> None:
+    replica.apply_ok(alter(new_class("Fish"), new_index("Fish", "name", kind="NOTUNIQUE")))
     empty = record_pb2.Operation(expect=record_pb2.Expect())
     for operation_, reason in (
         (expect_free_key("Fish.name", ["a"]), "INVALID_REQUEST"),
@@ -485,11 +492,13 @@ def test_expectations_that_cannot_be_checked(replica: Replica) -> None:
         (expect(RID(900, 0)), "UNKNOWN_RECORD_CLUSTER"),
         (empty, "INVALID_REQUEST"),
     ):
-        assert replica.refused(write(operation_))[0] == reason
+        assert replica.apply_refused(write(operation_))[0] == reason
 
 
-def test_expectations_of_a_database_that_is_being_imported(tmp_path: Path) -> None:
+def test_preconditions_on_importing_database_are_refused(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    replica.ok(new_database(importing=True), alter(db.SchemaChange(create_cluster=db.RecordCluster(id=9, name="nine"))))
+    replica.apply_ok(
+        new_database(importing=True), alter(db.SchemaChange(create_cluster=db.RecordCluster(id=9, name="nine")))
+    )
     for each in (expect(RID(9, 0)), expect_free_key("none", ["a"])):
-        assert replica.refused(write(each))[0] == "DATABASE_IMPORTING"
+        assert replica.apply_refused(write(each))[0] == "DATABASE_IMPORTING"

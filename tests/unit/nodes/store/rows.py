@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from nodes.store import SnapshotReader, keys
-from tests.unit.quiesce.snapshot.reference import SnapshotRecord, decode_segment
+from tests.unit.quiesce_core.snapshot.reference import SnapshotRecord, decode_segment
 
 Record = tuple[int, int, int, bytes]
 
 
-def stored(database: int, cluster: int, records: Iterable[Record]) -> Iterator[list[tuple[bytes, bytes]]]:
+def encode_rows(database: int, cluster: int, records: Iterable[Record]) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the keys and values of records, page by page."""
     for _, page in groupby(records, key=lambda record: record[0] >> keys.PAGE_SHIFT):
         yield [
@@ -20,13 +20,15 @@ def stored(database: int, cluster: int, records: Iterable[Record]) -> Iterator[l
         ]
 
 
-def record_of(key: bytes, value: bytes) -> SnapshotRecord:
+def decode_row(key: bytes, value: bytes) -> SnapshotRecord:
     """Return the record with this key and value."""
     return SnapshotRecord(keys.RECORD.unpack(key)[2], *keys.split_record(value))
 
 
-def records_in(reader: SnapshotReader, database: int, cluster: int, page: int) -> list[SnapshotRecord]:
+def read_page_records(reader: SnapshotReader, database: int, cluster: int, page: int) -> list[SnapshotRecord]:
     """Return the records of a page."""
     return [
-        record for segment, _ in reader.segments(database, cluster, page) for record in decode_segment(page, segment)
+        record
+        for segment, _ in reader.iter_page_segments(database, cluster, page)
+        for record in decode_segment(page, segment)
     ]

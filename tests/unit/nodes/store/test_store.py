@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import MEMTABLE_BYTES, META, PAGES, RECORDS, Engine
-from nodes.store.view import pack
+from nodes.store.view import pack_record_range
 from quiesce.errors import (
     AnswerTooLarge,
     DamagedStore,
@@ -37,69 +37,73 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
 from tests.paths import ROOT
-from tests.simulation.engine import Rows, Table
+from tests.simulation.engine import SimulatedIterator, Table
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
     body,
     command,
-    content,
     create,
     create_in,
     delete,
+    dump_store,
     new_class,
     new_database,
     new_index,
     update,
     write,
 )
-from tests.unit.nodes.store.rows import records_in, stored
+from tests.unit.nodes.store.rows import encode_rows, read_page_records
 
 
 @pytest.fixture
 def people(tmp_path: Path) -> Replica:
     replica = Replica(tmp_path / "data")
-    replica.ok(new_database(), alter(new_class("Person"), new_index("Person", "name"), new_index("Person", "city")))
+    replica.apply_ok(
+        new_database(), alter(new_class("Person"), new_index("Person", "name"), new_index("Person", "city"))
+    )
     return replica
 
 
 def fill(replica: Replica, count: int) -> None:
     for first in range(0, count, 500):
-        replica.ok(write(*[create("Person", name=str(n), city=str(n)) for n in range(first, min(first + 500, count))]))
+        replica.apply_ok(
+            write(*[create("Person", name=str(n), city=str(n)) for n in range(first, min(first + 500, count))])
+        )
 
 
 # --- views
 
 
-def test_a_get_that_no_message_would_hold_is_refused(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    people.ok(write(*[create("Person", name=str(n), city=f"{n:0400}") for n in range(3)]))
+def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    people.apply_ok(write(*[create("Person", name=str(n), city=f"{n:0400}") for n in range(3)]))
     ids = [RecordId(cluster=6, position=n) for n in range(3)]
-    monkeypatch.setattr("nodes.store.view.ANSWER_BYTES", 1000)
-    with people.state.store.view() as view:
+    monkeypatch.setattr("nodes.store.view.READ_RESPONSE_BYTES", 1000)
+    with people.state.store.open_view() as view:
         assert len(view.get("people", ids[:2])[0]) == 2
         with pytest.raises(AnswerTooLarge, match="3 records"):
             view.get("people", ids)
 
 
-def test_a_view_is_of_one_moment(people: Replica) -> None:
+def test_view_is_isolated_from_later_writes(people: Replica) -> None:
     people.write(create("Person", name="Ada", city="x"))
-    view = people.state.store.view()
+    view = people.state.store.open_view()
     scan = view.scan_cluster("people", 6)
     people.write(delete(6, 0), create("Person", name="Ada", city="y"))
-    people.ok(alter(db.SchemaChange(drop_index="Person.city")))
+    people.apply_ok(alter(db.SchemaChange(drop_index="Person.city")))
     assert view.applied[0] == people.state.applied[0] - 2
     assert [r.position for batch in scan for r in batch] == [0]
     assert view.lookup("people", "Person.name", [b'["Ada"]'], 9)[0].records[0].position == 0
-    assert len(view.database("people").indexes) == 2
-    assert view.database("people").clusters[6].next_position == 1
+    assert len(view.get_database("people").indexes) == 2
+    assert view.get_database("people").clusters[6].next_position == 1
     view.close()
-    assert [entry[2] for entry in people.index("Person.name")] == [1]
+    assert [entry[2] for entry in people.read_index("Person.name")] == [1]
 
 
-def test_a_closed_view_is_not_read(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 2)
     fill(people, 10)
-    view = people.state.store.view()
+    view = people.state.store.open_view()
     scan = view.scan_cluster("people", 6)
     next(scan)
     view.close()
@@ -108,31 +112,31 @@ def test_a_closed_view_is_not_read(people: Replica, monkeypatch: pytest.MonkeyPa
         next(scan)
     with pytest.raises(StoreClosed):
         view.get("people", [RecordId(cluster=6)])
-    other = people.state.store.view()
+    other = people.state.store.open_view()
     people.state.close()
     assert len(other.get("people", [RecordId(cluster=6)])[0]) == 1
     other.close()
     with pytest.raises(StoreClosed):
-        people.state.store.view()
+        people.state.store.open_view()
     # A closed view holds nothing: neither the memory nor the lock of the store.
     del scan
     people.reopen()
-    assert len(people.bodies(6)) == 10
+    assert len(people.read_bodies(6)) == 10
 
 
-def test_get_in_order_with_what_is_missing(people: Replica) -> None:
+def test_get_keeps_order_and_reports_missing_ids(people: Replica) -> None:
     fill(people, 3)
     ids = [RecordId(cluster=c, position=p) for c, p in ((6, 2), (6, 9), (6, 0), (70_000, 0))]
-    with people.state.store.view() as view:
+    with people.state.store.open_view() as view:
         records, missing = view.get("people", ids)
     assert [r.position for r in records] == [2, 0]
     assert missing == [ids[1], ids[3]]
 
 
-def test_scan_goes_on_behind_a_record(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 4)
     fill(people, 10)
-    with people.state.store.view() as view:
+    with people.state.store.open_view() as view:
         batches = list(view.scan_cluster("people", 6, after=3))
         assert [[r.position for r in batch] for batch in batches] == [[4, 5, 6, 7], [8, 9]]
         assert list(view.scan_cluster("people", 6, after=MAX_POSITION)) == []
@@ -144,8 +148,8 @@ def test_scan_goes_on_behind_a_record(people: Replica, monkeypatch: pytest.Monke
 
 
 def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
-    people.ok(write(*[create_in(3, body(x="x" * 30_000)) for _ in range(7)]))
-    with people.state.store.view() as view:
+    people.apply_ok(write(*[create_in(3, body(x="x" * 30_000)) for _ in range(7)]))
+    with people.state.store.open_view() as view:
         assert [len(batch) for batch in view.scan_cluster("people", 3)] == [3, 3, 1]
 
 
@@ -160,30 +164,30 @@ def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
         (lambda view: view.lookup("people", "Person.name", [b"[[1]]"], 1), InvalidRequest),
         (lambda view: view.lookup("importing", "f", [b"[]"], 1), DatabaseImporting),
         (lambda view: view.get("importing", []), DatabaseImporting),
-        (lambda view: view.class_clusters("importing", "A"), DatabaseImporting),
+        (lambda view: view.list_class_clusters("importing", "A"), DatabaseImporting),
         (lambda view: view.scan_index("other", "f"), IndexNotMaintained),
     ],
 )
-def test_wrong_questions(people: Replica, ask: Callable[..., object], error: type[QuiesceError]) -> None:
+def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], error: type[QuiesceError]) -> None:
     fulltext = db.SchemaChange(create_index=db.IndexDefinition(name="f", type="FULLTEXT"))
-    people.ok(new_database("importing", importing=True), new_database("other", importing=True))
-    people.ok(alter(fulltext, database="other"))
-    people.ok(command(publish_database=db.PublishDatabaseRequest(name="other")))
-    with people.state.store.view() as view, pytest.raises(error):
+    people.apply_ok(new_database("importing", importing=True), new_database("other", importing=True))
+    people.apply_ok(alter(fulltext, database="other"))
+    people.apply_ok(command(publish_database=db.PublishDatabaseRequest(name="other")))
+    with people.state.store.open_view() as view, pytest.raises(error):
         ask(view)
 
 
-def test_views_beside_a_writer_are_each_of_one_moment(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write sets all counters alike: a view that shows two of them has mixed two moments."""
     monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 3)
-    people.ok(write(*[create_in(3, b'{"n":0}') for _ in range(20)]))
+    people.apply_ok(write(*[create_in(3, b'{"n":0}') for _ in range(20)]))
     ended = threading.Event()
     seen: set[int] = set()
     problems: list[str] = []
 
     def read() -> None:
         while not ended.is_set():
-            with people.state.store.view() as view:
+            with people.state.store.open_view() as view:
                 scanned = [r.body for batch in view.scan_cluster("people", 3) for r in batch]
                 got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)])[0]]
                 if len({*scanned, *got, b'{"n":%d}' % (view.applied[0] - base)}) != 1:
@@ -197,7 +201,7 @@ def test_views_beside_a_writer_are_each_of_one_moment(people: Replica, monkeypat
     n = 0
     while len(seen) < 10 and n < 20_000:
         n += 1
-        people.ok(write(*[update_to(3, position, n) for position in range(20)]))
+        people.apply_ok(write(*[update_to(3, position, n) for position in range(20)]))
     ended.set()
     for thread in threads:
         thread.join()
@@ -219,7 +223,7 @@ def test_a_second_opener_is_refused(people: Replica, tmp_path: Path) -> None:
 
 def test_a_damaged_block_is_never_served(people: Replica) -> None:
     rng = random.Random(1)
-    people.ok(write(*[create_in(3, rng.randbytes(5000), 2) for _ in range(100)]))
+    people.apply_ok(write(*[create_in(3, rng.randbytes(5000), 2) for _ in range(100)]))
     people.state.store.engine.flush()
     people.state.close()
     tables = sorted((people.directory / "store" / "store-1").glob("*.sst"), key=lambda path: path.stat().st_size)
@@ -228,23 +232,23 @@ def test_a_damaged_block_is_never_served(people: Replica) -> None:
     tables[-1].write_bytes(damaged)
     # RocksDB's own iterator just ends at such a block.
     people.state = type(people.state)(people.directory, 1)
-    with people.state.store.view() as view:
+    with people.state.store.open_view() as view:
         with pytest.raises(DamagedStore, match="checksum"):
             for _ in view.scan_cluster("people", 3):
                 pass
         with pytest.raises(DamagedStore, match="checksum"):
             view.get("people", [RecordId(cluster=3, position=n) for n in range(100)])
     people.state.close()
-    with CheckpointReader(people.directory / "store" / "store-1", whole=False) as reader:
-        [database] = reader.databases()
+    with CheckpointReader(people.directory / "store" / "store-1", strict_wal=False) as reader:
+        [database] = reader.list_databases()
         with pytest.raises(DamagedStore, match="checksum"):
-            list(reader.segments(database.id, 3, 0))
+            list(reader.iter_page_segments(database.id, 3, 0))
 
 
 def test_a_store_of_another_format_is_refused(people: Replica) -> None:
     engine = people.state.store.engine
-    batch = engine.new_batch()
-    engine.target(batch, META)
+    batch = engine.create_batch()
+    engine.select_column_family(batch, META)
     batch[keys.FORMAT] = b"\x00\x00\x00\x09"
     engine.write(batch)
     with pytest.raises(DamagedStore, match="format"):
@@ -263,12 +267,12 @@ def test_current_must_name_a_store(tmp_path: Path) -> None:
 # --- checkpoints
 
 
-def test_reader_in_another_process_while_the_node_goes_on(people: Replica, tmp_path: Path) -> None:
+def test_checkpoint_is_readable_in_another_process_during_writes(people: Replica, tmp_path: Path) -> None:
     fill(people, 1500)
-    people.ok(new_database("system"))
-    people.state.checkpoint(tmp_path / "cp")
+    people.apply_ok(new_database("system"))
+    people.state.create_checkpoint(tmp_path / "cp")
     before = sorted(path.name for path in (tmp_path / "cp").iterdir() if path.suffix == ".sst")
-    people.ok(write(*[delete(6, n) for n in range(1500)]))
+    people.apply_ok(write(*[delete(6, n) for n in range(1500)]))
     people.state.store.engine.flush()
     code = f"""
 from pathlib import Path
@@ -290,8 +294,8 @@ with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:
 
 def count_records(checkpoint: Path) -> int:
     with CheckpointReader(checkpoint) as reader:
-        [database] = reader.databases()
-        found = sum(records for _, records in reader.segments(database.id, 6, 0))
+        [database] = reader.list_databases()
+        found = sum(records for _, records in reader.iter_page_segments(database.id, 6, 0))
         assert found == database.clusters[6].records
         return found
 
@@ -316,7 +320,7 @@ def test_rocksdb_deletes_files_while_a_checkpoint_links_them(
     fill(people, 100)
     monkeypatch.setattr(os, "link", flushing(os.link))
     monkeypatch.setattr(shutil, "copyfile", flushing(shutil.copyfile))
-    store.checkpoint(tmp_path / "cp", durable=False)
+    store.create_checkpoint(tmp_path / "cp", durable=False)
     people.write(create("Person", name="later"))
     assert count_records(tmp_path / "cp") == 100
 
@@ -329,20 +333,20 @@ def test_checkpoints_do_not_need_hard_links(people: Replica, tmp_path: Path, mon
     people.state.store.engine.flush()
     people.write(create("Person", name="in the WAL"))
     monkeypatch.setattr(os, "link", refuse)
-    people.state.store.checkpoint(tmp_path / "cp", durable=False)
+    people.state.store.create_checkpoint(tmp_path / "cp", durable=False)
     assert count_records(tmp_path / "cp") == 101
 
 
 def test_a_page_with_large_records_has_several_segments(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
-    loader.load_records(3, 1, stored(3, 1, ((position, 1, 2, bytes(1 << 20)) for position in range(5))))
+    loader.load_records(3, 1, encode_rows(3, 1, ((position, 1, 2, bytes(1 << 20)) for position in range(5))))
     loader.finish(1, 1)
     with CheckpointReader(loader.directory) as reader:
-        assert [records for _, records in reader.segments(3, 1, 0)] == [3, 2]
+        assert [records for _, records in reader.iter_page_segments(3, 1, 0)] == [3, 2]
 
 
-def test_reader_of_nothing(tmp_path: Path) -> None:
+def test_reader_refuses_directory_without_store(tmp_path: Path) -> None:
     with pytest.raises(DamagedStore):
         CheckpointReader(tmp_path)
 
@@ -350,45 +354,45 @@ def test_reader_of_nothing(tmp_path: Path) -> None:
 # --- loading
 
 
-def test_loaded_store_is_the_one_that_was_applied(people: Replica, tmp_path: Path) -> None:
-    people.ok(alter(new_class("Employee", super_classes=["Person"])), new_database("other"))
+def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> None:
+    people.apply_ok(alter(new_class("Employee", super_classes=["Person"])), new_database("other"))
     fill(people, 2500)
     people.write(create("Employee", name="boss"), create_in(3, b"\x00", 2))
-    people.ok(write(*[delete(6, n) for n in range(1024, 2048)], update_of(0)))
-    people.state.checkpoint(tmp_path / "cp")
+    people.apply_ok(write(*[delete(6, n) for n in range(1024, 2048)], update_of(0)))
+    people.state.create_checkpoint(tmp_path / "cp")
     index, term = people.state.applied[0] + 1_000_000_000, 9
     loader = StoreLoader(tmp_path / "new" / "store")
     told: list[int] = []
     with CheckpointReader(tmp_path / "cp") as reader:
-        for database in reader.databases():
+        for database in reader.list_databases():
             assert loader.add_database(database) == database.id
             for cluster in database.clusters:
                 for page in range(3):
-                    records = records_in(reader, database.id, cluster.id, page)
-                    loader.load_records(database.id, cluster.id, stored(database.id, cluster.id, records))
+                    records = read_page_records(reader, database.id, cluster.id, page)
+                    loader.load_records(database.id, cluster.id, encode_rows(database.id, cluster.id, records))
         entries = loader.finish(index, term, told.append)
     assert entries == told[-1] == 2 * (2500 - 1024 + 1)
     loaded = Replica(tmp_path / "new")
     assert loaded.state.applied == (index, term)
-    old, new = content(people.state.store), content(loaded.state.store)
+    old, new = dump_store(people.state.store), dump_store(loaded.state.store)
     # Pages: those with no record are not loaded; all are as new as the restore.
     assert [key for key, _ in new[PAGES]] == [key for key, _ in old[PAGES] if key[-1] != 1]
     assert {value for _, value in new.pop(PAGES)} == {keys.STAMP.pack(index)}
     old.pop(PAGES)
     assert new == old
     assert loaded.write(create("Person", name="next", city="next")).write.written[0].position == 2500
-    assert loaded.refused(write(create("Person", name="0", city="elsewhere", x=1)))[0] == "DUPLICATE_KEY"
+    assert loaded.apply_refused(write(create("Person", name="0", city="elsewhere", x=1)))[0] == "DUPLICATE_KEY"
 
 
 def update_of(position: int) -> record_pb2.Operation:
     return update(6, position, body("Person", name="0", city="moved"))
 
 
-def test_loader_refuses_what_is_not_in_order(tmp_path: Path) -> None:
+def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
     with pytest.raises(DamagedStore, match="ascending order"):
-        loader.load_records(3, 1, stored(3, 1, [(5, 1, 2, b""), (4, 1, 2, b"")]))
+        loader.load_records(3, 1, encode_rows(3, 1, [(5, 1, 2, b""), (4, 1, 2, b"")]))
     with pytest.raises(UnknownRecordCluster):
         loader.load_records(3, 2, [])
     with pytest.raises(InvalidRequest):
@@ -397,10 +401,10 @@ def test_loader_refuses_what_is_not_in_order(tmp_path: Path) -> None:
         StoreLoader(tmp_path)
 
 
-def test_unfinished_load_is_no_store(tmp_path: Path) -> None:
+def test_unfinished_load_cannot_be_opened(tmp_path: Path) -> None:
     loader = StoreLoader(tmp_path)
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
-    loader.load_records(3, 1, stored(3, 1, [(5, 1, 2, b"")]))
+    loader.load_records(3, 1, encode_rows(3, 1, [(5, 1, 2, b"")]))
     del loader
     with pytest.raises(DamagedStore, match="not finished"):
         Store(tmp_path)
@@ -409,36 +413,41 @@ def test_unfinished_load_is_no_store(tmp_path: Path) -> None:
 # --- RocksDB
 
 
-def test_engine_scan_is_of_the_range(tmp_path: Path) -> None:
+def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
     engine = Engine(tmp_path)
-    batch = engine.new_batch()
-    engine.target(batch, RECORDS)
+    batch = engine.create_batch()
+    engine.select_column_family(batch, RECORDS)
     for key in (b"\x00", b"\x01", b"\x01\xff", b"\x02", b"\xff"):
         batch[key] = b""
     engine.write(batch)
-    assert [key for key, _ in engine.scan(RECORDS, b"\x01", keys.after(b"\x01"))] == [b"\x01", b"\x01\xff"]
-    assert len(list(engine.scan(RECORDS, b"", keys.after(b"")))) == 5
+    assert [key for key, _ in engine.scan(RECORDS, b"\x01", keys.get_prefix_end(b"\x01"))] == [b"\x01", b"\x01\xff"]
+    assert len(list(engine.scan(RECORDS, b"", keys.get_prefix_end(b"")))) == 5
     for flushed in (False, True):
         if flushed:
             engine.flush()
-        for begin, end in ((b"\x01", b"\x02"), (b"\x01", b"\x01\xff"), (b"", keys.after(b"")), (b"\x03", b"\x04")):
-            rows = engine.rows_back(RECORDS, end)
+        for begin, end in (
+            (b"\x01", b"\x02"),
+            (b"\x01", b"\x01\xff"),
+            (b"", keys.get_prefix_end(b"")),
+            (b"\x03", b"\x04"),
+        ):
+            rows = engine.open_iterator_at_end(RECORDS, end)
             for key, _ in reversed(list(engine.scan(RECORDS, begin, end))):
                 assert rows.key() == key
                 rows.prev()
-    assert keys.after(b"\x01\xff\xff") == b"\x02"
+    assert keys.get_prefix_end(b"\x01\xff\xff") == b"\x02"
     assert MEMTABLE_BYTES
 
 
 def test_batch_removes_a_range_before_it_puts(tmp_path: Path) -> None:
     engine = Engine(tmp_path)
     for _ in range(2):
-        batch = engine.new_batch()
+        batch = engine.create_batch()
         engine.delete_range(batch, RECORDS, b"a", b"z")
-        engine.target(batch, RECORDS)
+        engine.select_column_family(batch, RECORDS)
         batch[b"m"] = b"1"
         engine.write(batch)
-        assert list(engine.scan(RECORDS, b"", keys.after(b""))) == [(b"m", b"1")]
+        assert list(engine.scan(RECORDS, b"", keys.get_prefix_end(b""))) == [(b"m", b"1")]
 
 
 @settings(deadline=None, max_examples=200)
@@ -451,7 +460,7 @@ def test_batch_removes_a_range_before_it_puts(tmp_path: Path) -> None:
         max_size=5,
     )
 )  # fmt: skip
-def test_packed_records_are_what_protobuf_writes(rows: list[tuple[int, int, int, int, bytes]]) -> None:
+def test_packed_records_match_protobuf_encoding(rows: list[tuple[int, int, int, int, bytes]]) -> None:
     ordered = sorted({(cluster, position): rest for cluster, position, *rest in rows}.items())
     table = {
         keys.RECORD.pack(7, *place): keys.RECORD_HEADER.pack(version, kind) + raw
@@ -460,15 +469,15 @@ def test_packed_records_are_what_protobuf_writes(rows: list[tuple[int, int, int,
     expected = record_pb2.ScanResponse()
     for (cluster, position), (version, kind, raw) in ordered:
         expected.records.add(cluster=cluster, position=position, version=version, kind=kind, body=raw)
-    iterator = Rows(Table(table, 0))
+    iterator = SimulatedIterator(Table(table, 0))
     # A cluster after the other, so that each scan must end where the next begins.
-    ranges = [keys.cluster_range(7, cluster) for cluster in sorted({cluster for (cluster, _), _ in ordered})]
-    packed = [one for begin, end in ranges for one in pack(iterator, begin, end, Path("store"), None)]
+    ranges = [keys.get_cluster_range(7, cluster) for cluster in sorted({cluster for (cluster, _), _ in ordered})]
+    packed = [one for begin, end in ranges for one in pack_record_range(iterator, begin, end, Path("store"), None)]
     assert b"".join(one.wire for one in packed) == expected.SerializeToString()
     assert sum(one.records for one in packed) == len(table)
 
 
 @pytest.mark.parametrize(("key", "value"), [(b"k" * 14, b"1234"), (b"k" * 13, b"12345"), (b"k" * 15, b"12345")])
-def test_a_row_that_is_no_record_is_damage(key: bytes, value: bytes) -> None:
+def test_malformed_row_is_damage(key: bytes, value: bytes) -> None:
     with pytest.raises(DamagedStore, match="no record"):
-        list(pack(Rows(Table({key: value}, 0)), b"", b"\xff", Path("store"), None))
+        list(pack_record_range(SimulatedIterator(Table({key: value}, 0)), b"", b"\xff", Path("store"), None))

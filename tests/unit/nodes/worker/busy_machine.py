@@ -13,9 +13,9 @@ import sys
 from pathlib import Path
 
 from nodes.worker import priority, process
-from nodes.worker.process import SNAPSHOT, WorkerProcess, checkpoint_arguments, repository_arguments
-from quiesce.repository import open_repository
+from nodes.worker.process import SNAPSHOT, WorkerProcess, build_checkpoint_arguments, build_repository_arguments
 from quiesce.v1.node_pb2 import CheckpointPosition, SnapshotProgress
+from quiesce_core.repository import open_repository
 from tests.unit.nodes.worker.snapshots import make_checkpoint
 
 RECORDS = 3000
@@ -35,19 +35,19 @@ async def main(directory: Path) -> None:
         return is_idle
 
     process.lower_priority = observed  # type: ignore[attr-defined]
-    priority.MEASURE_S = 1.0
+    priority.SHARE_WINDOW_S = 1.0
     checkpoint = make_checkpoint(directory, RECORDS)
     open_repository(directory / "repository", create=True)
     position = CheckpointPosition(epoch=7, term=3, index=1000, time_ms=5)
     arguments = [
         "--snapshot-id=s1",
-        *checkpoint_arguments(checkpoint, position, node_id=2, cluster_id="c1"),
-        *repository_arguments(str(directory / "repository"), (), 0),
+        *build_checkpoint_arguments(checkpoint, position, node_id=2, cluster_id="c1"),
+        *build_repository_arguments(str(directory / "repository"), (), 0),
     ]
     others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2 * (os.cpu_count() or 1))]  # noqa: ASYNC220
     last = SnapshotProgress()
     try:
-        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT)).progress():
+        async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT)).iter_reports():
             last = report
     finally:
         for other in others:

@@ -10,31 +10,28 @@ from pathlib import Path
 import pytest
 
 from nodes.levels import LEVEL
-from nodes.state.checksums import compute_step
+from nodes.state.checksums import compute_checksums_step
 from nodes.state.working import WorkingState
 from nodes.store import Store, StoreLoader
 from nodes.store.keys import RECORD_HEADER
 from nodes.store.loader import StoredRecords
 from nodes.worker.messages import SnapshotCounts
-from nodes.worker.reuse import find_known
-from nodes.worker.snapshot import SnapshotMaker, SnapshotRequest
-from quiesce._native import record_hash
+from nodes.worker.reuse import find_reusable_content
+from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.errors import (
     DamagedObject,
 )
-from quiesce.repository import (
-    Repository,
-    open_repository,
-)
-from quiesce.repository.garbage import Writing
-from quiesce.snapshot import Manifest, ManifestPosition
-from quiesce.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce.text import clock_ms
-from quiesce.throttle import Throttle
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.peer_pb2 import ComputeChecksums
-from tests.unit.nodes.store.rows import record_of, stored
-from tests.unit.quiesce.snapshot.reference import PAGE_POSITIONS, encode_page
+from quiesce_core._native import record_hash
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.snapshot import Manifest, ManifestPosition
+from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
+from tests.unit.nodes.store.rows import decode_row, encode_rows
+from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS, encode_page
 
 
 def make_checkpoint(root: Path, records: int) -> Path:
@@ -43,13 +40,13 @@ def make_checkpoint(root: Path, records: int) -> Path:
     clusters = [RecordCluster(id=3, name="default", next_position=records)]
     loader.add_database(Database(name="world", id=4, state=DATABASE_STATE_ONLINE, clusters=clusters))
     loaded = ((n, 1, 1, b'{"n":%d,"text":"%s"}' % (n, b"x" * 200)) for n in range(records))
-    loader.load_records(4, 3, stored(4, 3, loaded))
+    loader.load_records(4, 3, encode_rows(4, 3, loaded))
     loader.finish(1000, 3)
     store = Store(root / "store")
     working = WorkingState(store)
-    compute_step(working, ComputeChecksums(records=records + 1, bytes=1 << 31))
+    compute_checksums_step(working, ComputeChecksums(records=records + 1, bytes=1 << 31))
     working.flush()
-    store.checkpoint(root / "checkpoint")
+    store.create_checkpoint(root / "checkpoint")
     store.close()
     return root / "checkpoint"
 
@@ -91,18 +88,18 @@ class MemoryStore:
             self.records[database_id, cluster, position] = (version, 1, body)
 
     def load_records(self, database_id: int, cluster: int, parts: Iterable[StoredRecords]) -> int:
-        for position, *fields in (record_of(*row) for part in parts for row in part):
+        for position, *fields in (decode_row(*row) for part in parts for row in part):
             self.records[database_id, cluster, position] = tuple(fields)
             self.stamps[database_id, cluster, position // PAGE_POSITIONS] = 1
         return 0
 
-    def databases(self) -> list[Database]:
+    def list_databases(self) -> list[Database]:
         return list(self.definitions)
 
-    def owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
+    def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
         return []
 
-    def tallies(self, database: Database) -> dict[int, RecordTally]:
+    def read_tallies(self, database: Database) -> dict[int, RecordTally]:
         hashes: dict[int, list[int]] = {}
         for (database_id, cluster, position), (version, kind, body) in (self.hashed_records or self.records).items():
             if database_id == database.id:
@@ -112,23 +109,23 @@ class MemoryStore:
             for cluster, values in hashes.items()
         }
 
-    def occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+    def iter_occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         pages = {(database, cluster, position // PAGE_POSITIONS) for database, cluster, position in self.records}
         return ((*page[1:], self.stamps.get(page, 0)) for page in sorted(pages) if page[0] == database_id)
 
-    def pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
+    def iter_page_stamps(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         for (database, cluster, page), stamp in sorted(self.stamps.items()):
             if database == database_id:
                 yield cluster, page, stamp
 
-    def segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
+    def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         self.pages_read.append((database_id, cluster, page))
         positions = range(page * PAGE_POSITIONS, (page + 1) * PAGE_POSITIONS)
         found = ((position, self.records.get((database_id, cluster, position))) for position in positions)
         return encode_page(page, ((position, *record) for position, record in found if record is not None))
 
 
-def world(pages: int = 4, per_page: int = 20) -> MemoryStore:
+def build_sample_store(pages: int = 4, per_page: int = 20) -> MemoryStore:
     """Two databases with two clusters each, `pages` pages a cluster."""
     store = MemoryStore()
     for name in ("world", "atlas"):
@@ -145,7 +142,7 @@ def world(pages: int = 4, per_page: int = 20) -> MemoryStore:
     return store
 
 
-def take(
+def take_snapshot(
     store: MemoryStore,
     repository: Repository | Path,
     snapshot_id: str,
@@ -159,10 +156,12 @@ def take(
     """Make a snapshot of the store as it is, as the worker's main function does."""
     opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
     at = ManifestPosition(store.term, store.index, 1_700_000_000_000, 5)
-    names = databases or tuple(database.name for database in store.databases())
-    writing = Writing(opened, snapshot_id, clock_ms)
-    known = find_known(opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.avoid)
-    maker = SnapshotMaker(store, opened, known, Throttle(0), lambda counts: None)
+    names = databases or tuple(database.name for database in store.list_databases())
+    writing = WriterLease(opened, snapshot_id, clock_ms)
+    known = find_reusable_content(
+        opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names
+    )
+    maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
     request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")
     manifest = maker.run(request, started_ms=1_700_000_000_000 + store.index)
     if publish:
@@ -170,14 +169,14 @@ def take(
     return manifest, maker.counts
 
 
-def objects(root: Path) -> list[Path]:
+def list_object_files(root: Path) -> list[Path]:
     return sorted(path for path in root.rglob("*") if path.is_file())
 
 
-def changed_bytes(root: Path, check: Callable[[Path], None], every: int = 1) -> int:
+def check_byte_flips(root: Path, check: Callable[[Path], None], every: int = 1) -> int:
     """Change one byte at a time of every object, and see that it is found and named."""
     count = 0
-    for path in objects(root):
+    for path in list_object_files(root):
         data = path.read_bytes()
         for place in range(0, len(data), every):
             with path.open("r+b") as file:

@@ -10,19 +10,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nodes.offline.restore import restore_into
+from nodes.offline.restore import restore_node
 from nodes.store import CheckpointReader
-from nodes.worker.walk import TallyMismatch, content_id_of
+from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import DamagedObject
-from quiesce.repository import Repository, open_repository, verify_snapshot
-from quiesce.snapshot import Manifest, SegmentRow, TableSummary
-from tests.unit.nodes.worker.snapshots import MemoryStore, make_checkpoint, take, world
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.snapshot import Manifest, SegmentRow, TableSummary
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, make_checkpoint, take_snapshot
 from tests.unit.nodes.worker.test_snapshot import changes, verified_content
 
 
 def true_content_id(store: MemoryStore) -> str:
     stamps = {(database, cluster, position // 1024): 1 for database, cluster, position in store.records}
-    return content_id_of(MemoryStore(store.definitions, store.records, stamps))
+    return compute_store_content_id(MemoryStore(store.definitions, store.records, stamps))
 
 
 def publish_with_rows(repository: Repository, manifest: Manifest, rows: list[SegmentRow], checksum: str = "") -> None:
@@ -34,13 +34,13 @@ def publish_with_rows(repository: Repository, manifest: Manifest, rows: list[Seg
 
 @settings(max_examples=40, deadline=None)
 @given(changes, changes, st.booleans(), st.booleans())
-def test_no_base_and_no_stamp_leads_to_a_wrong_snapshot(
+def test_wrong_base_or_stamp_never_corrupts_snapshot(
     other_history: list[tuple[int, int, int, bytes | None]],
     own_history: list[tuple[int, int, int, bytes | None]],
     stamps_are_lost: bool,
     has_checksums: bool,
 ) -> None:
-    other, store = world(pages=2, per_page=3), world(pages=2, per_page=3)
+    other, store = build_sample_store(pages=2, per_page=3), build_sample_store(pages=2, per_page=3)
     stamps = dict(store.stamps)
     for history, target in ((other_history, other), (own_history, store)):
         for change in history:
@@ -51,63 +51,63 @@ def test_no_base_and_no_stamp_leads_to_a_wrong_snapshot(
         store.stamps = stamps
     with tempfile.TemporaryDirectory() as directory:
         repository = open_repository(Path(directory), create=True)
-        take(other, repository, "base")
+        take_snapshot(other, repository, "base")
         # A replica that verifies has the same wrong base. It must not outvote the right snapshot.
         assert verified_content(store, repository) == true_content_id(store)
-        assert take(store, repository, "next")[0].content_id == true_content_id(store)
+        assert take_snapshot(store, repository, "next")[0].content_id == true_content_id(store)
 
 
 def test_a_second_pass_is_reported_and_uploads_nothing_twice(tmp_path: Path) -> None:
-    store = world()
-    take(store, tmp_path, "s1")
+    store = build_sample_store()
+    take_snapshot(store, tmp_path, "s1")
     store.put(1, 3, 0, b"stamped")
     store.records[1, 9, 7] = (2, 1, b"not stamped")
-    manifest, counts = take(store, tmp_path, "s2")
+    manifest, counts = take_snapshot(store, tmp_path, "s2")
     assert "record cluster 9 of database `world` has the checksum" in manifest.reread_why
     assert (manifest.base, counts.pages_reused, counts.pages_uploaded) == (None, 0, 1)
     assert counts.records == len(store.records)
     assert counts.pages_done == counts.pages_total
-    following, counts = take(store, tmp_path, "s3")
+    following, counts = take_snapshot(store, tmp_path, "s3")
     assert (following.reread_why, following.base, counts.pages_uploaded) == ("", "s2", 0)
 
 
-def test_a_record_that_changed_on_the_disk_reaches_no_snapshot(tmp_path: Path) -> None:
-    store = world()
+def test_record_corrupted_on_disk_is_not_backed_up(tmp_path: Path) -> None:
+    store = build_sample_store()
     store.hashed_records = dict(store.records)
     store.records[1, 9, 7] = (2, 1, b"damaged")
     with pytest.raises(TallyMismatch, match="record cluster 9 of database `world`"):
-        take(store, tmp_path, "s1")
-    assert take(store, tmp_path, "s2", databases=("atlas",))[0].totals.records == 160
+        take_snapshot(store, tmp_path, "s1")
+    assert take_snapshot(store, tmp_path, "s2", databases=("atlas",))[0].totals.records == 160
 
 
 def test_a_store_without_checksums_is_read_whole_and_counted(tmp_path: Path) -> None:
-    store = world()
+    store = build_sample_store()
     store.has_checksums = False
-    take(store, tmp_path, "s1")
-    manifest, counts = take(store, tmp_path, "s2")
+    take_snapshot(store, tmp_path, "s1")
+    manifest, counts = take_snapshot(store, tmp_path, "s2")
     assert (counts.pages_reused, counts.pages_uploaded, manifest.reread_why) == (0, 0, "")
     store.hashed_records = dict(store.records)
     del store.records[1, 9, 7]
     with pytest.raises(TallyMismatch, match="has 79 records instead of 80"):
-        take(store, tmp_path, "s3")
+        take_snapshot(store, tmp_path, "s3")
 
 
 def test_pages_of_a_base_without_checksums_are_read_once(tmp_path: Path) -> None:
-    repository, wrong, store = open_repository(tmp_path, create=True), world(), world()
+    repository, wrong, store = open_repository(tmp_path, create=True), build_sample_store(), build_sample_store()
     wrong.records[1, 3, 7] = (9, 1, b"{}")
-    old, _ = take(wrong, repository, "s1", publish=False)
+    old, _ = take_snapshot(wrong, repository, "s1", publish=False)
     publish_with_rows(repository, old, [replace(row, checksum=b"") for row in repository.read_table(old).rows])
     verify_snapshot(repository, "s1")
-    manifest, counts = take(store, repository, "s2")
+    manifest, counts = take_snapshot(store, repository, "s2")
     assert (manifest.content_id, manifest.reread_why) == (true_content_id(store), "")
     assert (counts.pages_reused, counts.pages_uploaded) == (0, 1)
-    assert take(store, repository, "s3")[1].pages_reused == 16
+    assert take_snapshot(store, repository, "s3")[1].pages_reused == 16
 
 
 @pytest.mark.parametrize("wrong", ["page", "manifest"])
 def test_verify_and_restore_compute_the_checksums_again(tmp_path: Path, wrong: str) -> None:
     repository = open_repository(tmp_path / "repository", create=True)
-    manifest, _ = take(world(), repository, "s1", publish=False)
+    manifest, _ = take_snapshot(build_sample_store(), repository, "s1", publish=False)
     *rows, last = repository.read_table(manifest).rows
     if wrong == "page":
         publish_with_rows(repository, manifest, [*rows, replace(last, checksum=bytes(16))])
@@ -116,10 +116,14 @@ def test_verify_and_restore_compute_the_checksums_again(tmp_path: Path, wrong: s
     with pytest.raises(DamagedObject, match="checksum"):
         verify_snapshot(repository, "s1")
     with pytest.raises(DamagedObject, match="checksum"):
-        restore_into(tmp_path / "node", repository, "s1", 1, "c2", {1: "n:1"})
+        restore_node(tmp_path / "node", repository, "s1", 1, "c2", {1: "n:1"})
 
 
 def test_pages_are_found_from_the_records(tmp_path: Path) -> None:
     with CheckpointReader(make_checkpoint(tmp_path, 2_049)) as reader:
-        assert list(reader.occupied_pages(4)) == list(reader.pages(4)) == [(3, page, 1000) for page in range(3)]
-        assert not list(reader.occupied_pages(3))
+        assert (
+            list(reader.iter_occupied_pages(4))
+            == list(reader.iter_page_stamps(4))
+            == [(3, page, 1000) for page in range(3)]
+        )
+        assert not list(reader.iter_occupied_pages(3))

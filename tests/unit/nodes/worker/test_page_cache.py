@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nodes.worker.priority import CheckpointCache, uncached_ranges
-from quiesce.repository import DirectoryStore
+from nodes.worker.priority import CheckpointCache, find_uncached_ranges
+from quiesce_core.repository import DirectoryStore
 
 _PART = 8 << 20
 
@@ -19,7 +19,7 @@ def table(tmp_path: Path) -> Path:
     path = tmp_path / "000007.sst"
     path.write_bytes(os.urandom(3 * _PART))
     forget(path)
-    if uncached_ranges(path) != [(0, 3 * _PART)]:
+    if find_uncached_ranges(path) != [(0, 3 * _PART)]:
         pytest.skip("this file system keeps its pages in memory")
     read(path, _PART, 2 * _PART)
     return path
@@ -40,31 +40,31 @@ def read(path: Path, begin: int, end: int) -> None:
             file.read(1 << 20)
 
 
-def test_what_the_node_had_read_stays_and_the_rest_goes(table: Path) -> None:
-    gaps = uncached_ranges(table)
+def test_only_pages_cached_by_worker_are_dropped(table: Path) -> None:
+    gaps = find_uncached_ranges(table)
     assert gaps == [(0, _PART), (2 * _PART, _PART)]
     cache = CheckpointCache(table.parent)
     read(table, 0, 3 * _PART)
-    cache.have_read(3 * _PART)
-    assert uncached_ranges(table) == []
+    cache.drop_pages_if_due(3 * _PART)
+    assert find_uncached_ranges(table) == []
     # A large store is not read completely before the first pages go.
-    cache.have_read(64 << 20)
-    assert uncached_ranges(table) == gaps
+    cache.drop_pages_if_due(64 << 20)
+    assert find_uncached_ranges(table) == gaps
     read(table, 0, 3 * _PART)
-    cache.have_read(65 << 20)
-    assert uncached_ranges(table) == []
-    cache.drop()
-    assert uncached_ranges(table) == gaps
+    cache.drop_pages_if_due(65 << 20)
+    assert find_uncached_ranges(table) == []
+    cache.drop_pages()
+    assert find_uncached_ranges(table) == gaps
 
 
-def test_a_checkpoint_that_is_gone_is_no_error(table: Path) -> None:
+def test_removed_checkpoint_is_not_an_error(table: Path) -> None:
     cache = CheckpointCache(table.parent)
     table.unlink()
-    cache.drop()
-    CheckpointCache(table.parent / "nothing").drop()
+    cache.drop_pages()
+    CheckpointCache(table.parent / "nothing").drop_pages()
 
 
 def test_objects_of_a_repository_do_not_stay_in_the_page_cache(table: Path) -> None:
     store = DirectoryStore(table.parent)
-    assert store.put_new("packs/aa/x.pack", os.urandom(_PART))
-    assert uncached_ranges(table.parent / "packs/aa/x.pack") == [(0, _PART)]
+    assert store.put_if_absent("packs/aa/x.pack", os.urandom(_PART))
+    assert find_uncached_ranges(table.parent / "packs/aa/x.pack") == [(0, _PART)]

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 import pytest
 
 from nodes.worker import priority
-from nodes.worker.priority import MEASURE_S, NICE, NodeLoad, ProcessorShare, YieldingThrottle, lower_priority
+from nodes.worker.priority import NICE, SHARE_WINDOW_S, NodeLoad, ProcessorShare, YieldingThrottle, lower_priority
 from quiesce.v1.node_pb2 import SnapshotProgress
 from tests.paths import ROOT
 from tests.unit.nodes.worker import busy_machine
@@ -26,7 +26,7 @@ _AS_ORDINARY_USER = (
 )
 
 
-def test_on_a_busy_machine_a_worker_at_idle_priority_gets_a_successor() -> None:
+def test_starved_idle_worker_is_replaced() -> None:
     # Not `tmp_path`: its parents are closed to other users.
     with tempfile.TemporaryDirectory() as directory:
         command = [sys.executable, "-m", busy_machine.__name__, directory]
@@ -50,21 +50,21 @@ def test_on_a_busy_machine_a_worker_at_idle_priority_gets_a_successor() -> None:
         (0.5, 19.5, True),  # two threads
     ],
 )
-def test_only_a_worker_that_waits_for_a_processor_gets_too_little(
+def test_only_worker_waiting_for_cpu_is_starved(
     monkeypatch: pytest.MonkeyPatch, ran_s: float, waited_s: float, too_small: bool
 ) -> None:
     now = 100.0
     times = (5 * 10**9, 7 * 10**9)
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "processor_time_ns", lambda _: times)
+    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: times)
     share = ProcessorShare(1)
-    now += MEASURE_S
-    share.is_too_small()
+    now += SHARE_WINDOW_S
+    share.is_starved()
     times = (times[0] + int(ran_s * 1e9), times[1] + int(waited_s * 1e9))
-    now += MEASURE_S / 2
-    assert not share.is_too_small()
-    now += MEASURE_S / 2
-    assert share.is_too_small() is too_small
+    now += SHARE_WINDOW_S / 2
+    assert not share.is_starved()
+    now += SHARE_WINDOW_S / 2
+    assert share.is_starved() is too_small
 
 
 @pytest.mark.parametrize(
@@ -85,61 +85,61 @@ def test_a_worker_pauses_while_clients_want_the_processors(
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
     monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: scheduler)
-    monkeypatch.setattr(priority, "processor_time_ns", lambda _: times)
-    monkeypatch.setattr(priority.NodeLoad, "serves_clients", lambda _: serves)
+    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: times)
+    monkeypatch.setattr(priority.NodeLoad, "is_serving_clients", lambda _: serves)
     throttle = YieldingThrottle(0)
     times = (times[0] + int(ran_s * 1e9), times[1] + int(waited_s * 1e9))
     now += ran_s + waited_s
-    throttle.take(1000)
+    throttle.consume(1000)
     assert sum(pauses) == pytest.approx(pause_s)
     # The same time counts only once.
     now += 1.0
-    throttle.take(1000)
+    throttle.consume(1000)
     assert sum(pauses) == pytest.approx(pause_s)
 
 
-def test_a_node_that_works_serves_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_node_counts_as_serving_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     now, ran_s = 100.0, 7.0
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "processor_time_ns", lambda _: (int(ran_s * 1e9), 0))
+    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (int(ran_s * 1e9), 0))
     node = NodeLoad(1)
     # Clients may be there, until a measurement shows that there are none.
-    assert node.serves_clients()
+    assert node.is_serving_clients()
     for worked_s, serves in ((0.01, False), (0.1, True), (0.0, False)):
         now, ran_s = now + 1.0, ran_s + worked_s
-        assert node.serves_clients() is serves
+        assert node.is_serving_clients() is serves
 
 
-def test_two_threads_get_the_same_answer_about_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_load_is_consistent_across_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     now, answers = 100.0, list[Future[bool]]()
 
     def measured(_: int) -> tuple[int, int]:
         if now > 100.0 and not answers:
-            answers.append(pool.submit(node.serves_clients))
+            answers.append(pool.submit(node.is_serving_clients))
             # The other thread must wait for this measurement. Without a lock, it would measure at the same time.
             wait(answers, timeout=0.1)
         return int(now * 1e9), 0
 
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "processor_time_ns", measured)
+    monkeypatch.setattr(priority, "read_processor_time_ns", measured)
     node = NodeLoad(1)
     now += 1.0
     with ThreadPoolExecutor(1) as pool:
-        assert node.serves_clients()
+        assert node.is_serving_clients()
         assert answers[0].result()
 
 
 def test_without_measurements_a_node_may_serve_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
-    monkeypatch.setattr(priority, "processor_time_ns", lambda _: (0, 0))
+    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (0, 0))
     node = NodeLoad(1)
     now += 1.0
-    assert node.serves_clients()
+    assert node.is_serving_clients()
 
 
 def test_without_measurements_there_is_no_idle_priority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(priority, "processor_time_ns", lambda _: (0, 0))
+    monkeypatch.setattr(priority, "read_processor_time_ns", lambda _: (0, 0))
     with subprocess.Popen(["sleep", "60"]) as process:
         try:
             assert not lower_priority(process.pid, idle=True)

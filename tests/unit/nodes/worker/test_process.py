@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from nodes.service.snapshots import WorkerRate
+from nodes.service.snapshots import WorkerRateControl
 from nodes.state.leases import LeaseId
-from nodes.worker.messages import Orders, order, parse_content_id_line, parse_line
+from nodes.worker.messages import RateLimitReader, encode_rate_limit, parse_content_id_line, parse_snapshot_line
 from nodes.worker.priority import ProcessorShare
 from nodes.worker.process import SNAPSHOT, WorkerProcess
 from quiesce.errors import (
@@ -30,14 +30,14 @@ from quiesce.errors import (
     SnapshotWorkerFailed,
     UnknownDatabase,
 )
-from quiesce.repository import SegmentReader, open_repository, verify_snapshot
-from quiesce.snapshot import decode_manifest
-from quiesce.throttle import Throttle
 from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import SegmentReader, open_repository, verify_snapshot
+from quiesce_core.snapshot import decode_manifest
 from tests.unit.nodes.worker.snapshots import make_checkpoint
-from tests.unit.quiesce.snapshot.reference import decode_segment, encode_page
+from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
 
 _RECORDS = 3000
 _DEADLINE_S = 20.0
@@ -63,10 +63,10 @@ def start(checkpoint: Path, repository: Path, *more: str, parent: int | None = N
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def said(process: subprocess.Popen[str]) -> list[SnapshotProgress | QuiesceError | str]:
+def read_messages(process: subprocess.Popen[str]) -> list[SnapshotProgress | QuiesceError | str]:
     # Not communicate(): it closes the worker's input, and that means that the daemon is gone.
     assert process.stdout is not None
-    lines = [parse_line(line) for line in process.stdout]
+    lines = [parse_snapshot_line(line) for line in process.stdout]
     process.wait(_DEADLINE_S)
     return lines
 
@@ -78,9 +78,9 @@ def eventually(condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
-def test_a_snapshot_from_start_to_draft(checkpoint: Path, repository: Path) -> None:
+def test_worker_produces_manifest_draft(checkpoint: Path, repository: Path) -> None:
     process = start(checkpoint, repository)
-    lines = said(process)
+    lines = read_messages(process)
     assert process.returncode == 0
     first, last = lines[0], lines[-1]
     assert isinstance(first, SnapshotProgress)
@@ -95,11 +95,11 @@ def test_a_snapshot_from_start_to_draft(checkpoint: Path, repository: Path) -> N
     assert verify_snapshot(open_repository(repository), "s1").records == _RECORDS
 
 
-def test_the_next_one_reuses_all_of_it(checkpoint: Path, repository: Path) -> None:
-    first = said(start(checkpoint, repository))[-1]
+def test_second_snapshot_reuses_all_pages(checkpoint: Path, repository: Path) -> None:
+    first = read_messages(start(checkpoint, repository))[-1]
     assert isinstance(first, SnapshotProgress)
     open_repository(repository).publish_manifest(decode_manifest(first.manifest_draft))
-    again = said(start(checkpoint, repository, "--snapshot-id=s2", "--node-id=3"))[-1]
+    again = read_messages(start(checkpoint, repository, "--snapshot-id=s2", "--node-id=3"))[-1]
     assert isinstance(again, SnapshotProgress)
     assert (again.bytes_uploaded, again.pages_reused) == (0, 4)
     found = decode_manifest(again.manifest_draft)
@@ -121,7 +121,7 @@ def test_errors_keep_their_type_and_exit_code(
     checkpoint: Path, repository: Path, more: list[str], error: type[QuiesceError]
 ) -> None:
     process = start(checkpoint, repository, *more)
-    last = said(process)[-1]
+    last = read_messages(process)[-1]
     assert type(last) is error
     assert process.returncode == error.exit_code
     assert not list((repository / "packs").rglob("*"))
@@ -134,13 +134,13 @@ def slow(checkpoint: Path, repository: Path, **options: int) -> subprocess.Popen
     return process
 
 
-def test_the_daemon_changes_its_rate_while_it_runs(checkpoint: Path, repository: Path) -> None:
+def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Path) -> None:
     # At the rate that it begins with it would take a minute for the first page of records alone.
     for more in ((), ("--snapshot-id=", "--content-id-only")):
         process = start(checkpoint, repository, "--rate-limit=1000", *more)
         assert process.stdin is not None
         for rate in (2_000, 2_000, 10**9):
-            process.stdin.write(order(rate).decode())
+            process.stdin.write(encode_rate_limit(rate).decode())
             process.stdin.flush()
         assert process.stdout is not None
         *_, last = process.stdout
@@ -148,28 +148,28 @@ def test_the_daemon_changes_its_rate_while_it_runs(checkpoint: Path, repository:
         assert process.wait(_DEADLINE_S) == 0
 
 
-def nothing_left(repository: Path) -> bool:
+def has_no_leftovers(repository: Path) -> bool:
     return [path.name for path in repository.rglob("*") if path.is_file()] == ["format.json"]
 
 
-def test_sigterm_ends_it(checkpoint: Path, repository: Path) -> None:
+def test_worker_exits_on_sigterm(checkpoint: Path, repository: Path) -> None:
     process = slow(checkpoint, repository)
     process.terminate()
     assert process.wait(_DEADLINE_S) == 128 + signal.SIGTERM
-    assert nothing_left(repository)
+    assert has_no_leftovers(repository)
 
 
-def test_the_end_of_its_input_ends_it(checkpoint: Path, repository: Path) -> None:
+def test_worker_exits_on_stdin_eof(checkpoint: Path, repository: Path) -> None:
     process = slow(checkpoint, repository)
     assert process.stdin is not None
     process.stdin.close()
     assert process.wait(_DEADLINE_S) == 128 + signal.SIGTERM
-    assert nothing_left(repository)
+    assert has_no_leftovers(repository)
 
 
-def test_it_does_not_start_for_a_parent_that_is_gone(checkpoint: Path, repository: Path) -> None:
+def test_worker_does_not_start_without_parent(checkpoint: Path, repository: Path) -> None:
     process = start(checkpoint, repository, parent=2**22 + 1)
-    assert said(process) == []
+    assert read_messages(process) == []
     assert process.returncode == 128 + signal.SIGTERM
 
 
@@ -182,7 +182,7 @@ worker.wait()
 """
 
 
-def test_it_dies_with_a_parent_that_is_killed(checkpoint: Path, repository: Path) -> None:
+def test_worker_exits_when_parent_is_killed(checkpoint: Path, repository: Path) -> None:
     probe = start(checkpoint, repository, "--rate-limit=10000")
     command = [str(argument) for argument in probe.args if not str(argument).startswith("--parent")]  # type: ignore[union-attr]
     probe.kill()
@@ -193,11 +193,11 @@ def test_it_dies_with_a_parent_that_is_killed(checkpoint: Path, repository: Path
     daemon.kill()
     daemon.communicate()
     eventually(lambda: not Path(f"/proc/{pid}").exists() or "State:\tZ" in Path(f"/proc/{pid}/status").read_text())
-    assert nothing_left(repository)
+    assert has_no_leftovers(repository)
 
 
-def test_the_bytes_of_a_page_are_those_of_the_store_s_records(checkpoint: Path, repository: Path) -> None:
-    last = said(start(checkpoint, repository))[-1]
+def test_page_bytes_match_store_records(checkpoint: Path, repository: Path) -> None:
+    last = read_messages(start(checkpoint, repository))[-1]
     assert isinstance(last, SnapshotProgress)
     opened = open_repository(repository)
     manifest = decode_manifest(last.manifest_draft)
@@ -210,7 +210,7 @@ def test_the_bytes_of_a_page_are_those_of_the_store_s_records(checkpoint: Path, 
     assert [raw for raw, _ in encode_page(1, records)] == [reader.read(row)]
 
 
-def test_it_attests_what_a_snapshot_would_hold_and_writes_nothing(checkpoint: Path, repository: Path) -> None:
+def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, repository: Path) -> None:
     def tree() -> list[Path]:
         return sorted(repository.rglob("*"))
 
@@ -222,7 +222,7 @@ def test_it_attests_what_a_snapshot_would_hold_and_writes_nothing(checkpoint: Pa
     assert isinstance(last, ContentIdProgress)
     assert (last.pages_done, last.pages_reused, last.records) == (4, 0, _RECORDS)
     assert tree() == before
-    taken = said(start(checkpoint, repository))[-1]
+    taken = read_messages(start(checkpoint, repository))[-1]
     assert isinstance(taken, SnapshotProgress)
     draft = decode_manifest(taken.manifest_draft)
     assert last.content_id == draft.content_id
@@ -239,13 +239,13 @@ def test_it_attests_what_a_snapshot_would_hold_and_writes_nothing(checkpoint: Pa
     process.wait(_DEADLINE_S)
 
 
-def test_a_worker_that_attests_keeps_its_errors_too(checkpoint: Path, repository: Path) -> None:
+def test_verification_worker_keeps_error_types(checkpoint: Path, repository: Path) -> None:
     process = start(checkpoint, repository, "--snapshot-id=", "--content-id-only", "--log-index=999")
     assert isinstance([parse_content_id_line(line) for line in process.stdout or ()][-1], DamagedStore)
     assert process.wait(_DEADLINE_S) == DamagedStore.exit_code
 
 
-class Slept:
+class SleepClock:
     """A clock that only sleeping moves; `at` calls something at a time."""
 
     def __init__(self) -> None:
@@ -259,48 +259,54 @@ class Slept:
             self.at.pop(self.now)()
 
 
-def test_who_waits_when_the_rate_changes_waits_as_long_as_by_the_new_one() -> None:
-    clock = Slept()
+def test_rate_change_applies_to_running_wait() -> None:
+    clock = SleepClock()
     limit = Throttle(1_000, clock=lambda: clock.now, sleep=clock.sleep)
-    clock.at[10.0] = lambda: limit.change(10_000)
-    limit.take(100_000)
+    clock.at[10.0] = lambda: limit.set_rate(10_000)
+    limit.consume(100_000)
     # 10 s at 1,000 a second, and the 90,000 that are left at ten times that.
     assert clock.now == pytest.approx(19.0)
-    clock.at[clock.now + 1] = lambda: limit.change(1_000)
-    limit.take(20_000)
+    clock.at[clock.now + 1] = lambda: limit.set_rate(1_000)
+    limit.consume(20_000)
     assert clock.now == pytest.approx(19.0 + 1 + 10)
-    clock.at[clock.now + 1] = lambda: limit.change(0)
-    limit.take(10**9)
+    clock.at[clock.now + 1] = lambda: limit.set_rate(0)
+    limit.consume(10**9)
     assert clock.now == pytest.approx(31.0)
-    limit.take(10**12)
-    limit.change(1_000)
-    limit.change(1_000)
-    limit.take(5_000)
+    limit.consume(10**12)
+    limit.set_rate(1_000)
+    limit.set_rate(1_000)
+    limit.consume(5_000)
     assert clock.now == pytest.approx(36.0, abs=0.3)
 
 
-def test_a_thread_that_waits_hears_of_it_at_once() -> None:
+def test_rate_change_wakes_waiting_thread() -> None:
     limit = Throttle(1)
     ended = threading.Event()
-    waiting = threading.Thread(target=lambda: (limit.take(10**9), ended.set()), daemon=True)
+    waiting = threading.Thread(target=lambda: (limit.consume(10**9), ended.set()), daemon=True)
     waiting.start()
     assert not ended.wait(0.05)
-    limit.change(10**12)
+    limit.set_rate(10**12)
     assert ended.wait(20), "it would have waited for thirty years"
 
 
-def test_orders_come_in_pieces_and_nonsense_is_passed_over() -> None:
+def test_rate_reader_joins_partial_lines_and_skips_invalid_ones() -> None:
     heard: list[int] = []
-    orders = Orders(heard.append)
-    text = order(5) + order(7) + b"nonsense\n[1]\n{}\n" + b'{"rate_limit": "8"}\n{"rate_limit": -1}\n' + order(9)
+    orders = RateLimitReader(heard.append)
+    text = (
+        encode_rate_limit(5)
+        + encode_rate_limit(7)
+        + b"nonsense\n[1]\n{}\n"
+        + b'{"rate_limit": "8"}\n{"rate_limit": -1}\n'
+        + encode_rate_limit(9)
+    )
     for first in range(0, len(text), 3):
         orders.feed(text[first : first + 3])
     assert heard == [5, 7, 9]
     orders.feed(b"x" * 10**6)
-    assert len(orders._begun) <= 1_000
+    assert len(orders._partial_line) <= 1_000
 
 
-class Told:
+class FakeWorker:
     def __init__(self, *, deaf: bool = False) -> None:
         self.rates: list[int] = []
         self.deaf = deaf
@@ -315,44 +321,44 @@ def request(epoch: int, rate: int, fence: int = 0) -> SetWorkerRateRequest:
     return SetWorkerRateRequest(epoch=epoch, fence=fence, rate_limit=rate)
 
 
-async def test_only_the_lease_s_holder_sets_the_rate_also_for_later_workers() -> None:
+async def test_only_lease_owner_sets_rate_also_for_later_workers() -> None:
     lease: list[LeaseId | None] = [LeaseId(7, 7)]
-    rate = WorkerRate(lambda: lease[0])
-    first: Any = Told()
-    async with rate.passed_to(7, first):
+    rate = WorkerRateControl(lambda: lease[0])
+    first: Any = FakeWorker()
+    async with rate.register_worker(7, first):
         assert first.rates == []
-        assert [rate.change(request(7, 100)), rate.change(request(7, 100, fence=7))] == [1, 1]
+        assert [rate.set_rate(request(7, 100)), rate.set_rate(request(7, 100, fence=7))] == [1, 1]
         for wrong in (request(6, 5), request(7, 5, fence=8)):
             with pytest.raises(LeaseLost):
-                rate.change(wrong)
+                rate.set_rate(wrong)
     assert first.rates == [100, 100]
     # It has gone: that is no error.
-    assert rate.change(request(7, 200)) == 0
-    second: Any = Told()
-    async with rate.passed_to(7, second):
+    assert rate.set_rate(request(7, 200)) == 0
+    second: Any = FakeWorker()
+    async with rate.register_worker(7, second):
         assert second.rates == [200]
         # Another coordinator takes over the lease.
         lease[0] = LeaseId(7, 9)
         with pytest.raises(LeaseLost):
-            rate.change(request(7, 1))
-        assert rate.change(request(7, 300, fence=9)) == 1
+            rate.set_rate(request(7, 1))
+        assert rate.set_rate(request(7, 300, fence=9)) == 1
     lease[0] = LeaseId(8, 8)
-    third: Any = Told()
-    async with rate.passed_to(8, third):
+    third: Any = FakeWorker()
+    async with rate.register_worker(8, third):
         pass
     assert third.rates == [], "what was said under another lease is not for this one"
     lease[0] = None
     with pytest.raises(LeaseLost):
-        rate.change(request(8, 1))
+        rate.set_rate(request(8, 1))
 
 
-async def test_what_was_said_by_the_coordinator_before_is_not_for_the_next_one_s_worker() -> None:
+async def test_rate_of_previous_coordinator_is_not_inherited() -> None:
     lease = [LeaseId(7, 7)]
-    rate = WorkerRate(lambda: lease[0])
-    rate.change(request(7, 100))
+    rate = WorkerRateControl(lambda: lease[0])
+    rate.set_rate(request(7, 100))
     lease[0] = LeaseId(7, 9)
-    worker: Any = Told()
-    async with rate.passed_to(7, worker):
+    worker: Any = FakeWorker()
+    async with rate.register_worker(7, worker):
         assert worker.rates == []
 
 
@@ -367,19 +373,19 @@ def replace_worker(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str
 async def until_closed(worker: WorkerProcess[SnapshotProgress]) -> None:
     """Wait until the pipes of an ended worker are closed. Otherwise a later test fails because of a ResourceWarning."""
     assert worker._process.stdout is not None
-    await asyncio.wait_for(asyncio.gather(worker._process.stdout.read(), worker._reading), _DEADLINE_S)
+    await asyncio.wait_for(asyncio.gather(worker._process.stdout.read(), worker._stderr_task), _DEADLINE_S)
 
 
-async def test_a_worker_that_is_stopped_while_it_is_replaced_has_no_successor(
+async def test_worker_killed_during_replacement_is_not_restarted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace_worker(
         tmp_path, monkeypatch, f"echo x >> {tmp_path}/started; trap '' TERM; while kill -0 $PPID; do sleep 0.1; done"
     )
-    monkeypatch.setattr(ProcessorShare, "is_too_small", lambda _: True)
+    monkeypatch.setattr(ProcessorShare, "is_starved", lambda _: True)
     worker = await WorkerProcess.start(2, [], SNAPSHOT)
     eventually((tmp_path / "started").exists)
-    reading = asyncio.ensure_future(anext(worker.progress()))
+    reading = asyncio.ensure_future(anext(worker.iter_reports()))
     await asyncio.sleep(0.5)
     worker.kill(LeaseLost(epoch=7))
     with pytest.raises(LeaseLost):
@@ -389,7 +395,7 @@ async def test_a_worker_that_is_stopped_while_it_is_replaced_has_no_successor(
     assert (tmp_path / "started").read_text() == "x\n"
 
 
-async def test_a_worker_that_is_gone_is_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rate_is_not_sent_to_exited_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.worker.process.sys.executable", "/bin/sleep")
     # It knows nothing of a module to run, and ends.
     worker = await WorkerProcess.start(2, [], SNAPSHOT)
@@ -398,7 +404,7 @@ async def test_a_worker_that_is_gone_is_not_told(monkeypatch: pytest.MonkeyPatch
     await until_closed(worker)
 
 
-async def test_what_a_worker_does_not_read_does_not_pile_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_rate_messages_do_not_accumulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_worker(tmp_path, monkeypatch, "exec sleep 60")
     worker = await WorkerProcess.start(2, [], SNAPSHOT)
     try:
@@ -410,6 +416,6 @@ async def test_what_a_worker_does_not_read_does_not_pile_up(tmp_path: Path, monk
     finally:
         began = time.monotonic()
         worker.kill(SnapshotWorkerFailed(node_id=2, code=-1, detail="the test has ended"))
-        await worker.ended()
+        await worker.wait_terminated()
         await until_closed(worker)
         assert time.monotonic() - began < 60

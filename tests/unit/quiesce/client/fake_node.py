@@ -11,11 +11,11 @@ import grpc.aio
 from nodes.store.schema import DatabaseSchema
 from quiesce.errors import NotLeader, Overloaded, QuiesceError, SessionExpired, WrongCluster
 from quiesce.rpc import open_server
-from quiesce.rpc.server import Server
-from quiesce.schema_changes import change_schema, new_database
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
+from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.server.server import RpcServer
 
-Trouble = Callable[[], Awaitable[None]]
+Fault = Callable[[], Awaitable[None]]
 
 
 class FakeCluster:
@@ -35,7 +35,7 @@ class FakeCluster:
         # Writes that wait, by sequence, however often they are sent.
         self.held: dict[int, asyncio.Event] = {}
         # The definition of the database `d`.
-        created = new_database("d", 1, importing=False)
+        created = build_new_database("d", 1, importing=False)
         self.schema, self.ids = DatabaseSchema(created.message), (created.next_cluster, created.next_index)
         # What scans asked for.
         self.min_indexes: list[int] = []
@@ -82,8 +82,8 @@ class FakeNode:
         self.cluster = cluster
         self.node_id = node_id
         self.calls: list[str] = []
-        self.before: dict[str, list[Trouble]] = {}
-        self.after: dict[str, list[Trouble]] = {}
+        self.before: dict[str, list[Fault]] = {}
+        self.after: dict[str, list[Fault]] = {}
         self.serving = node_pb2.SERVING_STATE_SERVING
         self.batches = 3
         # Whether the node does not know `Combine`, and how many of the next answers `Combine` leaves out.
@@ -92,7 +92,7 @@ class FakeNode:
         # Views that are open, and how many there may be.
         self.views = 0
         self.max_views = 1_000
-        self._server: Server | None = None
+        self._server: RpcServer | None = None
         self.address = "127.0.0.1:0"
 
     async def start(self) -> None:
@@ -126,30 +126,30 @@ class FakeNode:
             raise NotLeader(node_id=self.node_id, leader_address=leader)
 
 
-def refuse(error: QuiesceError) -> Trouble:
+def refuse(error: QuiesceError) -> Fault:
     async def trouble() -> None:
         raise error
 
     return trouble
 
 
-def hang(seconds: float = 30.0) -> Trouble:
+def hang(seconds: float = 30.0) -> Fault:
     async def trouble() -> None:
         await asyncio.sleep(seconds)
 
     return trouble
 
 
-def lose(context_error: str = "the connection broke") -> Trouble:
+def drop_response(context_error: str = "the connection broke") -> Fault:
     """The answer never arrives; the client sees a bare UNAVAILABLE, as when a connection breaks."""
 
     async def trouble() -> None:
-        raise _Lost(context_error)
+        raise _ResponseLost(context_error)
 
     return trouble
 
 
-class _Lost(Exception):
+class _ResponseLost(Exception):
     pass
 
 
@@ -163,7 +163,7 @@ class _Services:
             await node.enter(method, context)
             answer = work()
             await node.leave(method)
-        except _Lost as lost:
+        except _ResponseLost as lost:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(lost))
         return answer
 
@@ -233,7 +233,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
                 record = record_pb2.Record(cluster=9, position=position, version=1, kind=1, body=b"{}")
                 yield record_pb2.ScanResponse(index=41, records=[record])
                 await node.leave("Scan")
-        except _Lost as lost:
+        except _ResponseLost as lost:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(lost))
 
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802

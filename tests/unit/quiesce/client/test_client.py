@@ -16,9 +16,9 @@ from grpc.aio import AioRpcError, Metadata
 
 from quiesce.client import AsyncClient, Backups, Client, Policies, writes
 from quiesce.client import calls as calls_module
-from quiesce.client.answers import Written
-from quiesce.client.blocking import Blocking, LoopThread, iterates, run_coroutine
-from quiesce.client.connections import read
+from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
+from quiesce.client.connections import read_stream
+from quiesce.client.results import WriteResult
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
@@ -43,7 +43,7 @@ from quiesce.errors import (
 from quiesce.records import RID, create
 from quiesce.rpc import open_server
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
-from tests.unit.quiesce.client.fake_node import FakeCluster, hang, lose, refuse
+from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
 from tests.waiting import until
 
 WRITE = [create({"a": 1}, class_name="P")]
@@ -60,7 +60,7 @@ async def test_finds_the_members_and_spreads_reads(cluster: FakeCluster, client:
     assert client.cluster_id == "c1"
 
 
-async def test_an_unreachable_seed_costs_nothing_while_another_answers(cluster: FakeCluster) -> None:
+async def test_unreachable_seed_does_not_delay_discovery(cluster: FakeCluster) -> None:
     cluster.nodes[0].before["ListMembers"] = [hang()]
     async with AsyncClient(["127.0.0.1:1", *cluster.addresses], timeout_s=5) as client:
         await client.get("d", [])
@@ -74,9 +74,7 @@ async def test_writes_go_to_the_leader_and_follow_it(cluster: FakeCluster, clien
     assert len(cluster.applied) == 2
 
 
-async def test_a_read_moves_off_a_node_out_of_rotation_and_comes_back(
-    cluster: FakeCluster, client: AsyncClient
-) -> None:
+async def test_reads_avoid_drained_node_until_it_serves_again(cluster: FakeCluster, client: AsyncClient) -> None:
     drained = cluster.nodes[1]
     error = OutOfService(node_id=2, why="backup", others="1, 3")
     drained.before["Get"] = [refuse(error) for _ in range(100)]
@@ -92,10 +90,10 @@ async def test_a_read_moves_off_a_node_out_of_rotation_and_comes_back(
             await asyncio.sleep(0.02)
 
 
-async def test_a_lost_answer_is_asked_for_again_and_not_applied_twice(
+async def test_write_with_lost_response_is_retried_and_applied_once(
     cluster: FakeCluster, impatient: AsyncClient
 ) -> None:
-    cluster.nodes[0].after["Write"] = [lose(), hang(), lose()]
+    cluster.nodes[0].after["Write"] = [drop_response(), hang(), drop_response()]
     first = await impatient.write("d", WRITE)
     assert first.log_index == 2
     assert len(cluster.applied) == 1
@@ -103,7 +101,7 @@ async def test_a_lost_answer_is_asked_for_again_and_not_applied_twice(
     assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
-async def test_a_hung_node_does_not_eat_the_deadline(cluster: FakeCluster, impatient: AsyncClient) -> None:
+async def test_hung_node_does_not_use_up_call_timeout(cluster: FakeCluster, impatient: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
         node.before["Get"] = [hang() for _ in range(20)]
         node.before["GetStatus"] = [hang() for _ in range(20)]
@@ -113,27 +111,27 @@ async def test_a_hung_node_does_not_eat_the_deadline(cluster: FakeCluster, impat
     assert calls(cluster, "Get") == [1, 1, 10]
 
 
-async def test_a_dead_node_is_left_for_another(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_call_fails_over_from_dead_node(cluster: FakeCluster, client: AsyncClient) -> None:
     await client.get("d", [])
     await cluster.nodes[1].stop()
     for _ in range(10):
         await client.get("d", [])
 
 
-async def test_a_refusal_that_lasts_is_raised_at_once(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_permanent_error_is_not_retried(cluster: FakeCluster, client: AsyncClient) -> None:
     cluster.nodes[0].before["Write"] = [refuse(StaleVersion(rid="#1:1", actual=2, expected=1))]
     with pytest.raises(StaleVersion, match="version 2, not 1"):
         await client.write("d", WRITE)
     assert calls(cluster, "Write") == [1, 0, 0]
 
 
-async def test_overload_is_waited_out(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_overloaded_call_is_retried(cluster: FakeCluster, client: AsyncClient) -> None:
     cluster.nodes[0].before["Write"] = [refuse(Overloaded(node_id=1, waiting=9, retry_ms=20)) for _ in range(3)]
     await client.write("d", WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
 
-async def test_without_a_leader_the_last_word_is_no_leader(cluster: FakeCluster) -> None:
+async def test_cluster_without_leader_raises_no_leader(cluster: FakeCluster) -> None:
     cluster.leader_id = 0
     for node in cluster.nodes:
         node.before["OpenSession"] = [refuse(NoLeader()) for _ in range(100)]
@@ -142,22 +140,22 @@ async def test_without_a_leader_the_last_word_is_no_leader(cluster: FakeCluster)
             await client.write("d", WRITE)
 
 
-async def test_nobody_there() -> None:
+async def test_call_fails_if_no_node_is_reachable() -> None:
     async with AsyncClient(["127.0.0.1:1"], timeout_s=0.3) as client:
         with pytest.raises(Unavailable, match=r"within 300 ms: Connection refused"):
             await client.get("d", [])
 
 
-async def test_a_write_whose_outcome_stays_open_says_so(cluster: FakeCluster) -> None:
+async def test_unsettled_write_raises_outcome_unknown(cluster: FakeCluster) -> None:
     async with AsyncClient(cluster.addresses, timeout_s=0.6) as client:
         await client.write("d", WRITE, timeout_s=30)
         for node in cluster.nodes:
-            node.after["Write"] = [lose() for _ in range(100)]
+            node.after["Write"] = [drop_response() for _ in range(100)]
         with pytest.raises(OutcomeUnknown):
             await client.write("d", WRITE)
 
 
-async def test_a_read_that_takes_too_long(cluster: FakeCluster) -> None:
+async def test_slow_read_times_out(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.before["Get"] = [hang() for _ in range(100)]
     async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
@@ -165,7 +163,7 @@ async def test_a_read_that_takes_too_long(cluster: FakeCluster) -> None:
             await client.get("d", [])
 
 
-async def test_an_expired_session_is_replaced_where_nothing_was_sent(cluster: FakeCluster) -> None:
+async def test_expired_session_is_replaced_if_write_was_not_applied(cluster: FakeCluster) -> None:
     # With time for a busy machine: an attempt that is given up may have been applied.
     async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=20) as client:
         await client.write("d", WRITE)
@@ -175,15 +173,17 @@ async def test_an_expired_session_is_replaced_where_nothing_was_sent(cluster: Fa
     assert len(cluster.sessions) == 1
 
 
-async def test_an_expired_session_after_a_lost_answer_leaves_it_open(cluster: FakeCluster, client: AsyncClient) -> None:
-    cluster.nodes[0].after["Write"] = [lose()]
+async def test_expired_session_after_lost_response_raises_outcome_unknown(
+    cluster: FakeCluster, client: AsyncClient
+) -> None:
+    cluster.nodes[0].after["Write"] = [drop_response()]
     cluster.nodes[0].before["Write"] = [hang(0), refuse(SessionExpired(session_id=1))]
     with pytest.raises(OutcomeUnknown):
         await client.write("d", WRITE)
 
 
 async def test_many_writes_in_flight_are_each_applied_once(cluster: FakeCluster) -> None:
-    cluster.nodes[0].after["Write"] = [lose() if n % 3 == 0 else hang(0) for n in range(200)]
+    cluster.nodes[0].after["Write"] = [drop_response() if n % 3 == 0 else hang(0) for n in range(200)]
     # With time for a busy machine, because these answers are lost, not late.
     async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=10) as client:
         await asyncio.gather(*(client.write("d", WRITE) for _ in range(300)))
@@ -194,15 +194,17 @@ async def test_many_writes_in_flight_are_each_applied_once(cluster: FakeCluster)
     assert cluster.acknowledged[-1] == 300
 
 
-async def test_a_change_that_may_have_happened_is_not_repeated(cluster: FakeCluster, client: AsyncClient) -> None:
-    cluster.nodes[0].after["Drop"] = [lose()]
+async def test_non_idempotent_change_is_not_retried_after_lost_response(
+    cluster: FakeCluster, client: AsyncClient
+) -> None:
+    cluster.nodes[0].after["Drop"] = [drop_response()]
     with pytest.raises(OutcomeUnknown):
         await client.drop_database("d")
     assert calls(cluster, "Drop") == [1, 0, 0]
 
 
-async def test_a_new_database_is_asked_for_again_under_the_same_id(cluster: FakeCluster, client: AsyncClient) -> None:
-    cluster.nodes[0].after["Create"] = [lose()]
+async def test_create_database_is_retried_with_same_request_id(cluster: FakeCluster, client: AsyncClient) -> None:
+    cluster.nodes[0].after["Create"] = [drop_response()]
     assert (await client.create_database("d")).request_id
     assert calls(cluster, "Create")[0] == 2
 
@@ -218,10 +220,10 @@ CREATIONS: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("method", "given", "other"), CREATIONS)
-async def test_a_creation_can_be_repeated_and_never_replaces_another(
+async def test_schema_creation_is_idempotent_and_never_replaces_definition(
     cluster: FakeCluster, client: AsyncClient, method: str, given: dict[str, Any], other: dict[str, Any]
 ) -> None:
-    cluster.nodes[0].after["AlterSchema"] = [lose()]
+    cluster.nodes[0].after["AlterSchema"] = [drop_response()]
     await getattr(client, method)("d", **given)
     made = cluster.schema.message
     await getattr(client, method)("d", **given)
@@ -230,16 +232,16 @@ async def test_a_creation_can_be_repeated_and_never_replaces_another(
     assert cluster.schema.message == made
 
 
-async def test_a_class_with_a_unique_index(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_create_class_with_unique_index(cluster: FakeCluster, client: AsyncClient) -> None:
     await client.create_class("d", "Person", extends="V", properties={"name": "string", "born": "date"})
     await client.create_property("d", "Person", "friend", "link", linked_class="Person", not_null=True)
     assert await client.create_index("d", "Person", ["name", "born"], unique=True) == "Person.name_born"
-    person = cluster.schema.definition("Person")
+    person = cluster.schema.get_class("Person")
     assert list(person.super_classes) == ["V"]
     assert [(one.name, one.type) for one in person.properties] == [
         ("name", "STRING"), ("born", "DATE"), ("friend", "LINK"),
     ]  # fmt: skip
-    index = cluster.schema.index("Person.name_born")
+    index = cluster.schema.get_queryable_index("Person.name_born")
     assert (index.type, [part.key_type for part in index.fields]) == ("UNIQUE", ["STRING", "DATE"])
     await client.drop_index("d", "Person.name_born")
     await client.drop_class("d", "Person")
@@ -247,7 +249,7 @@ async def test_a_class_with_a_unique_index(cluster: FakeCluster, client: AsyncCl
     assert not cluster.schema.indexes
 
 
-async def test_a_change_is_repeated_where_it_certainly_did_not_happen(cluster: FakeCluster) -> None:
+async def test_change_is_retried_if_certainly_not_applied(cluster: FakeCluster) -> None:
     await cluster.nodes[0].stop()
     async with AsyncClient(cluster.addresses, timeout_s=30) as client:
         electing = asyncio.create_task(client.create_database("d"))
@@ -267,15 +269,15 @@ async def positions(client: AsyncClient, **options: bool) -> list[int]:
     return [record.rid.position async for record in client.scan("d", **options)]
 
 
-async def test_a_scan_moves_on_before_its_first_batch(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_scan_fails_over_before_first_batch(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
-        node.before["Scan"] = [lose()]
+        node.before["Scan"] = [drop_response()]
     assert await positions(client) == [0, 1, 2]
 
 
 async def test_a_scan_that_breaks_midway_raises_unless_it_may_resume(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes:
-        node.after["Scan"] = [lose()]
+        node.after["Scan"] = [drop_response()]
     with pytest.raises(Unavailable):
         await positions(client)
     cluster.min_indexes.clear()
@@ -285,11 +287,11 @@ async def test_a_scan_that_breaks_midway_raises_unless_it_may_resume(cluster: Fa
     assert set(cluster.min_indexes[1:]) == {41}
 
 
-async def test_answers_tell_their_index(client: AsyncClient) -> None:
+async def test_results_have_log_index(client: AsyncClient) -> None:
     assert (await client.get("d", [RID(9, 1)], stale=True, min_index=1)).log_index == 1
 
 
-async def test_a_silent_scan_ends(cluster: FakeCluster) -> None:
+async def test_stalled_scan_times_out(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.after["Scan"] = [hang()]
     async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
@@ -297,14 +299,14 @@ async def test_a_silent_scan_ends(cluster: FakeCluster) -> None:
             await positions(client)
 
 
-async def test_leaving_a_scan_ends_its_call(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_closing_scan_cancels_its_call(cluster: FakeCluster, client: AsyncClient) -> None:
     records = client.scan("d")
     async for _ in records:
         break
     await records.aclose()
 
 
-async def test_what_is_too_large_is_refused_before_it_is_sent(client: AsyncClient) -> None:
+async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
     large = create(b"x" * (100 << 20), class_name="P")
     with pytest.raises(RecordTooLarge, match="104857600 bytes"):
         await client.write("d", [large])
@@ -317,7 +319,7 @@ async def test_what_is_too_large_is_refused_before_it_is_sent(client: AsyncClien
 
 
 @pytest.mark.parametrize("address", ["", "localhost", "h:0", "h:70000", ":7101"])
-def test_bad_addresses(address: str) -> None:
+def test_invalid_addresses_are_refused(address: str) -> None:
     with pytest.raises(InvalidRequest):
         AsyncClient([address])
 
@@ -354,7 +356,7 @@ def delayed(client: AsyncClient, sequence: int) -> record_pb2.WriteRequest:
     )
 
 
-async def test_a_read_after_an_unknown_outcome_is_proof_while_other_writes_are_open(cluster: FakeCluster) -> None:
+async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(cluster: FakeCluster) -> None:
     leader = cluster.nodes[0]
     async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=0.3) as client:
         await client.write("d", WRITE)
@@ -378,8 +380,8 @@ async def test_a_read_after_an_unknown_outcome_is_proof_while_other_writes_are_o
         assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
-async def test_the_caller_is_told_what_settling_finds(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writes, "SETTLING", 0.9)
+async def test_write_returns_outcome_found_by_settling(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.9)
     async with AsyncClient(cluster.addresses, timeout_s=10) as client:
         await client.write("d", WRITE)
         cluster.silent = "after"
@@ -404,27 +406,27 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: FakeCl
 
 async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
-    monkeypatch.setattr(calls_module, "FIRST_PROBE_S", 0.01)
-    monkeypatch.setattr(writes, "SETTLING", 0.5)
+    monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
     # Most of the time is timeouts, so all seeds run at once.
     clusters = [FakeCluster() for _ in range(4)]
     try:
         await asyncio.gather(*(cluster.start() for cluster in clusters))
         async with asyncio.TaskGroup() as group:
             for seed, cluster in enumerate(clusters):
-                group.create_task(write_in_trouble(cluster, seed))
+                group.create_task(write_with_faults(cluster, seed))
     finally:
         await asyncio.gather(*(cluster.stop() for cluster in clusters))
 
 
-async def write_in_trouble(cluster: FakeCluster, seed: int) -> None:
+async def write_with_faults(cluster: FakeCluster, seed: int) -> None:
     """Write while answers are lost, and check that each outcome is what the client says."""
     rng, leader = Random(seed), cluster.nodes[0]
     outcomes = Counter[str]()
     async with AsyncClient(cluster.addresses, timeout_s=0.8, attempt_timeout_s=0.1) as client:
         await client.write("d", WRITE, timeout_s=30)
         for sequence in range(2, 20):
-            troubles = [lose(), hang(), refuse(NoLeader()), hang(0)]
+            troubles = [drop_response(), hang(), refuse(NoLeader()), hang(0)]
             # In every third write, only the write itself gets no answer, and the client can settle it.
             most = 5 if sequence % 3 else 1
             leader.before["Write"] = rng.choices(troubles, k=rng.randrange(most))
@@ -468,7 +470,7 @@ class Stream:
 
 
 class BlockingStream(Blocking[Stream]):
-    numbers = iterates(Stream.numbers)
+    numbers = make_blocking_iterator(Stream.numbers)
 
 
 def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -529,7 +531,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     await asyncio.gather(*(server.stop(0) for server in servers))
 
 
-async def test_a_silent_coordinator_is_left_for_another(coordinators: tuple[str, list[_Coordinator]]) -> None:
+async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
     async with Backups(addresses, timeout_s=2) as client:
         for _ in range(3):
@@ -537,7 +539,7 @@ async def test_a_silent_coordinator_is_left_for_another(coordinators: tuple[str,
     assert (silent.asked, other.asked) == (1, 3)
 
 
-async def test_a_coordinator_that_is_overloaded_is_asked_again(coordinators: tuple[str, list[_Coordinator]]) -> None:
+async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (_, other) = coordinators
     other.refusals = 2
     async with Policies(addresses.split(",")[1]) as client:
@@ -545,7 +547,9 @@ async def test_a_coordinator_that_is_overloaded_is_asked_again(coordinators: tup
     assert (other.refusals, other.asked) == (0, 3)
 
 
-async def test_a_client_returns_from_a_leader_that_is_gone(coordinators: tuple[str, list[_Coordinator]]) -> None:
+async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
+    coordinators: tuple[str, list[_Coordinator]],
+) -> None:
     """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
     addresses, (_, other) = coordinators
     other.refusals, other.refusal = 2, NotLeading(address="n:1", leader_address="127.0.0.1:1")
@@ -554,7 +558,7 @@ async def test_a_client_returns_from_a_leader_that_is_gone(coordinators: tuple[s
     assert (other.refusals, other.asked) == (0, 3)
 
 
-async def test_what_may_be_done_already_is_not_asked_of_another(
+async def test_non_idempotent_call_does_not_fail_over(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
@@ -566,7 +570,7 @@ async def test_what_may_be_done_already_is_not_asked_of_another(
         assert (silent.asked, other.asked) == (1, 1)
 
 
-class Broken:
+class BrokenStream:
     """A stream whose server dies at once."""
 
     async def read(self) -> None:
@@ -576,19 +580,24 @@ class Broken:
         pass
 
 
-async def test_a_broken_stream_does_not_claim_to_have_waited_for_its_whole_limit() -> None:
+async def test_broken_stream_reports_actual_wait_time() -> None:
     with pytest.raises(Unavailable) as caught:
-        async for _ in read(
-            lambda *_, **__: Broken(), None, address="a:1", operation="Watch", first_s=9000.0, idle_s=9000.0
+        async for _ in read_stream(
+            lambda *_, **__: BrokenStream(),
+            None,
+            address="a:1",
+            operation="Watch",
+            first_timeout_s=9000.0,
+            idle_timeout_s=9000.0,
         ):
             pass
     assert float(caught.value.fields["seconds"]) < 9000
 
 
-async def test_further_requests_wait_if_many_are_on_their_way(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_requests_wait_at_in_flight_limit(cluster: FakeCluster, client: AsyncClient) -> None:
     await client.get("d", [RID(9, 0)])
     await client.write("d", WRITE)
-    for to in calls_module.To:
+    for to in calls_module.RoutingTarget:
         client._calls._slots[to] = asyncio.Semaphore(8)
     answered = asyncio.Event()
     before = sum(calls(cluster, "Get"))
@@ -605,7 +614,7 @@ async def test_further_requests_wait_if_many_are_on_their_way(cluster: FakeClust
     assert [list(found) for found in await asyncio.gather(*reads)] == [[RID(9, position)] for position in range(40)]
 
 
-async def test_writes_beyond_the_window_of_the_session_follow_even_if_some_are_cancelled(
+async def test_writes_beyond_session_window_proceed_despite_cancellations(
     cluster: FakeCluster, client: AsyncClient
 ) -> None:
     await client.write("d", WRITE)
@@ -619,8 +628,8 @@ async def test_writes_beyond_the_window_of_the_session_follow_even_if_some_are_c
             write.cancel()
     async with asyncio.timeout(10):
         answers = await asyncio.gather(*pending, return_exceptions=True)
-    assert all(isinstance(answer, asyncio.CancelledError | Written) for answer in answers)
-    assert sum(isinstance(answer, Written) for answer in answers) >= 45
+    assert all(isinstance(answer, asyncio.CancelledError | WriteResult) for answer in answers)
+    assert sum(isinstance(answer, WriteResult) for answer in answers) >= 45
 
 
 def test_a_closed_client_drops_the_late_result_of_a_cancelled_call() -> None:

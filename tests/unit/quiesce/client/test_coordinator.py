@@ -10,7 +10,7 @@ from quiesce.client.coordinator import Backups
 from quiesce.errors import DeadlineExceeded, Unavailable
 
 
-async def test_a_list_that_takes_too_long_has_no_unknown_outcome() -> None:
+async def test_list_timeout_is_not_an_unknown_outcome() -> None:
     """Nothing was changed, so the exit code must not ask the operator to check whether a change was applied."""
 
     async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -9,14 +9,15 @@ from typing import Any
 import pytest
 
 from nodes.state import writes as applied_writes
-from quiesce import constraints, errors
+from quiesce import errors
 from quiesce.client import AsyncClient, Policies
 from quiesce.client.writes import STORED_ERRORS
 from quiesce.errors import EarlierWriteOpen, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion
 from quiesce.records import create
 from quiesce.rpc import open_server
 from quiesce.v1 import database_pb2, policy_pb2_grpc
-from tests.unit.quiesce.client.fake_node import FakeCluster, hang, lose, refuse
+from quiesce_core.schema import constraints
+from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
 
 WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")
@@ -53,7 +54,7 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
             await cluster.stop()
 
 
-async def test_combined_writes_with_a_refused_retry_have_unknown_outcomes(cluster: FakeCluster) -> None:
+async def test_batched_writes_with_refused_retry_have_unknown_outcomes(cluster: FakeCluster) -> None:
     leader = cluster.nodes[0]
     leader.dropped, leader.before["Write"] = 3, [*[hang(0)] * 3, *[refuse(EXPIRED)] * 20]
     async with AsyncClient(leader.address, timeout_s=30) as client:
@@ -62,9 +63,9 @@ async def test_combined_writes_with_a_refused_retry_have_unknown_outcomes(cluste
     assert all(isinstance(result, OutcomeUnknown) for result in results)
 
 
-async def test_later_calls_do_not_pass_a_write_that_cannot_be_settled(cluster: FakeCluster) -> None:
+async def test_unsettled_write_blocks_later_calls(cluster: FakeCluster) -> None:
     leader = cluster.nodes[0]
-    leader.after["Write"], leader.before["Write"] = [lose()], [hang(0), *[refuse(EXPIRED)] * 20]
+    leader.after["Write"], leader.before["Write"] = [drop_response()], [hang(0), *[refuse(EXPIRED)] * 20]
     async with AsyncClient(leader.address, timeout_s=30) as client:
         with pytest.raises(OutcomeUnknown, match="expired"):
             await client.write("d", WRITE)
@@ -79,18 +80,23 @@ async def test_later_calls_do_not_pass_a_write_that_cannot_be_settled(cluster: F
 
 
 async def test_the_stored_refusal_of_a_write_is_its_outcome(cluster: FakeCluster, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [lose(), refuse(StaleVersion()), lose(), refuse(StaleVersion())]
+    cluster.nodes[0].before["Write"] = [
+        drop_response(),
+        refuse(StaleVersion()),
+        drop_response(),
+        refuse(StaleVersion()),
+    ]
     with pytest.raises(StaleVersion):
         await client.write("d", WRITE)
     await client.write("d", WRITE)
 
 
-def test_the_client_knows_the_errors_of_applied_writes() -> None:
+def test_stored_errors_cover_errors_of_applied_writes() -> None:
     imported = [*vars(applied_writes).values(), *vars(constraints).values()]
     assert {kind for kind in FINAL_REFUSALS if any(kind is value for value in imported)} <= set(STORED_ERRORS)
 
 
-async def test_an_index_is_not_denied_if_its_build_cannot_be_watched(
+async def test_failed_index_build_poll_is_not_reported_as_not_applied(
     cluster: FakeCluster, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     building = database_pb2.Database(name="d", indexes=[{"name": "P.n", "build": {}}])
@@ -101,7 +107,7 @@ async def test_an_index_is_not_denied_if_its_build_cannot_be_watched(
         await client.create_index("d", "P", ["n"])
 
 
-async def test_a_second_coordinator_does_not_deny_the_change_of_the_first() -> None:
+async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied() -> None:
     refusals: list[QuiesceError] = [errors.Unavailable(detail="lost"), EXPIRED, EXPIRED]
 
     class Refusing(policy_pb2_grpc.PoliciesServicer):

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from quiesce.client import Found, Written, WrittenRecord
+from quiesce.client import GetResult, WriteResult, WrittenRecord
 from quiesce.client.record_change import RecordChange
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, RecordKind, encode_document
 from quiesce.v1.record_pb2 import Operation
 
 ADA = RID(9, 1)
-Trouble = Callable[["OneRecord"], None]
+Trouble = Callable[["SingleRecordClient"], None]
 
 
-class OneRecord:
+class SingleRecordClient:
     """A client of a cluster with one record. `troubles` happen to its writes, one after the other."""
 
     def __init__(self, **fields: object) -> None:
@@ -27,12 +27,12 @@ class OneRecord:
         )
         self.troubles: list[Trouble] = []
 
-    async def get(self, _database: str, ids: Iterable[RID], *, timeout_s: float) -> Found:
+    async def get(self, _database: str, ids: Iterable[RID], *, timeout_s: float) -> GetResult:
         assert list(ids) == [ADA]
         assert 0 < timeout_s <= self.timeout_s
-        return Found(1, [] if self.record is None else [self.record])
+        return GetResult(1, [] if self.record is None else [self.record])
 
-    async def write(self, _database: str, operations: Sequence[Operation], *, timeout_s: float) -> Written:
+    async def write(self, _database: str, operations: Sequence[Operation], *, timeout_s: float) -> WriteResult:
         assert 0 < timeout_s <= self.timeout_s
         if self.troubles:
             self.troubles.pop(0)(self)
@@ -42,36 +42,36 @@ class OneRecord:
         if self.record.version != operation.update.expected_version:
             raise StaleVersion(rid=ADA, actual=self.record.version, expected=operation.update.expected_version)
         self.put(operation.update.body)
-        if self.troubles and self.troubles[0] is lost:
+        if self.troubles and self.troubles[0] is lose_response:
             self.troubles.pop(0)(self)
-        return Written(2, [WrittenRecord(ADA, self.record.version)])
+        return WriteResult(2, [WrittenRecord(ADA, self.record.version)])
 
     def put(self, body: bytes) -> None:
         assert self.record is not None
         self.record = Record(ADA, self.record.version + 1, RecordKind.DOCUMENT, body)
 
 
-def lost(_cluster: OneRecord) -> None:
+def lose_response(_cluster: SingleRecordClient) -> None:
     raise OutcomeUnknown(detail="no answer")
 
 
-def counted_by_another(cluster: OneRecord) -> None:
+def increment_concurrently(cluster: SingleRecordClient) -> None:
     assert cluster.record is not None
     cluster.put(encode_document({**cluster.record, "count": cluster.record["count"] + 1}))
 
 
-def deleted(cluster: OneRecord) -> None:
+def delete_concurrently(cluster: SingleRecordClient) -> None:
     cluster.record = None
 
 
-def fine(_cluster: OneRecord) -> None:
+def do_nothing(_cluster: SingleRecordClient) -> None:
     pass
 
 
-async def change(cluster: OneRecord, function: Callable[[Document], Any]) -> Record:
+async def change(cluster: SingleRecordClient, function: Callable[[Document], Any]) -> Record:
     step = RecordChange(cluster, "d", ADA, function, None)  # type: ignore[arg-type]
     while step.record is None:
-        await step.write(step.function(await step.read()))
+        await step.write_if_unchanged(step.function(await step.read_document()))
     return step.record
 
 
@@ -81,58 +81,58 @@ def count(document: Document) -> Document:
 
 
 async def test_the_result_of_the_function_is_written() -> None:
-    cluster = OneRecord(count=1)
+    cluster = SingleRecordClient(count=1)
     changed = await change(cluster, count)
     assert changed == cluster.record
     assert (changed["count"], changed.version) == (2, 2)
 
 
 async def test_a_result_without_class_keeps_the_class() -> None:
-    assert dict(await change(OneRecord(a=1), lambda _: {"a": 2})) == {"@class": "Person", "a": 2}
+    assert dict(await change(SingleRecordClient(a=1), lambda _: {"a": 2})) == {"@class": "Person", "a": 2}
 
 
-async def test_the_changes_of_others_are_not_lost() -> None:
-    cluster = OneRecord(count=1)
-    cluster.troubles = [counted_by_another, counted_by_another]
+async def test_concurrent_changes_are_not_lost() -> None:
+    cluster = SingleRecordClient(count=1)
+    cluster.troubles = [increment_concurrently, increment_concurrently]
     assert (await change(cluster, count))["count"] == 4
 
 
 @pytest.mark.parametrize("function", [lambda _: None, lambda document: document, lambda document: {**document}])
 async def test_nothing_is_written_without_a_change(function: Callable[[Document], Any]) -> None:
-    cluster = OneRecord(count=1, price=1.0, at=[1, 2])
+    cluster = SingleRecordClient(count=1, price=1.0, at=[1, 2])
     assert (await change(cluster, function)).version == 1
     assert cluster.record is not None
     assert cluster.record.version == 1
 
 
 async def test_another_type_of_an_equal_value_is_a_change() -> None:
-    assert (await change(OneRecord(price=1), lambda _: {"price": 1.0})).version == 2
+    assert (await change(SingleRecordClient(price=1), lambda _: {"price": 1.0})).version == 2
 
 
-async def test_a_change_in_place_is_not_dropped_in_silence() -> None:
-    cluster = OneRecord(count=1)
+async def test_in_place_change_that_returns_none_is_refused() -> None:
+    cluster = SingleRecordClient(count=1)
     with pytest.raises(InvalidRequest, match="return the document"):
         await change(cluster, lambda document: document.update(count=2))
 
 
 async def test_a_deleted_record_is_unknown_at_any_time() -> None:
-    cluster = OneRecord(count=1)
-    cluster.troubles = [deleted]
+    cluster = SingleRecordClient(count=1)
+    cluster.troubles = [delete_concurrently]
     for _ in range(2):
         with pytest.raises(UnknownRecord):
             await change(cluster, count)
 
 
 async def test_a_lost_write_that_was_not_applied_is_repeated() -> None:
-    cluster = OneRecord(count=1)
-    cluster.troubles = [lost]
+    cluster = SingleRecordClient(count=1)
+    cluster.troubles = [lose_response]
     assert (await change(cluster, count))["count"] == 2
 
 
-@pytest.mark.parametrize("later", [fine, counted_by_another, deleted])
+@pytest.mark.parametrize("later", [do_nothing, increment_concurrently, delete_concurrently])
 async def test_a_lost_write_that_may_be_applied_is_not_repeated(later: Trouble) -> None:
-    cluster = OneRecord(count=1)
-    cluster.troubles = [fine, lost]
+    cluster = SingleRecordClient(count=1)
+    cluster.troubles = [do_nothing, lose_response]
     calls = 0
 
     def counting(document: Document) -> Document:
@@ -141,30 +141,30 @@ async def test_a_lost_write_that_may_be_applied_is_not_repeated(later: Trouble) 
         return count(document)
 
     step = RecordChange(cluster, "d", ADA, counting, None)  # type: ignore[arg-type]
-    await step.write(step.function(await step.read()))
+    await step.write_if_unchanged(step.function(await step.read_document()))
     later(cluster)
     with pytest.raises(OutcomeUnknown):
-        await step.read()
+        await step.read_document()
     assert calls == 1
 
 
 async def test_conflicts_end_with_the_timeout() -> None:
-    cluster = OneRecord(count=1)
+    cluster = SingleRecordClient(count=1)
     cluster.timeout_s = 0.05
-    cluster.troubles = [counted_by_another] * 1_000_000
+    cluster.troubles = [increment_concurrently] * 1_000_000
     with pytest.raises(StaleVersion):
         await change(cluster, count)
 
 
 async def test_a_slow_function_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = OneRecord(count=1)
+    cluster = SingleRecordClient(count=1)
     step = RecordChange(cluster, "d", ADA, count, None)  # type: ignore[arg-type]
-    document = await step.read()
-    step._ends_s -= 10
+    document = await step.read_document()
+    step._deadline_s -= 10
     with pytest.raises(NotApplied, match="within 10 s"):
-        await step.write(count(document))
+        await step.write_if_unchanged(count(document))
 
 
 async def test_a_result_that_is_no_document_is_refused() -> None:
     with pytest.raises(QuiesceError, match="`function` must return a dict"):
-        await change(OneRecord(count=1), lambda _: 5)
+        await change(SingleRecordClient(count=1), lambda _: 5)

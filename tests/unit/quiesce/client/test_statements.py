@@ -15,7 +15,7 @@ from tests.waiting import until
 GONE = OutOfService(node_id=1, why="a test", others="others")
 
 
-async def none_open(cluster: FakeCluster) -> None:
+async def wait_until_views_closed(cluster: FakeCluster) -> None:
     """Wait until no node has an open view."""
     await until(lambda: not any(node.views for node in cluster.nodes), 5)
 
@@ -26,17 +26,17 @@ async def test_all_reads_of_a_query_go_to_one_node(cluster: FakeCluster, client:
     for node in cluster.nodes:
         assert [call for call in node.calls if call in ("OpenView", "Scan", "Get")].count("OpenView") == 1
         assert node.calls.count("Scan") == 1
-    await none_open(cluster)
+    await wait_until_views_closed(cluster)
 
 
-async def test_a_query_without_rows_yet_starts_again_elsewhere(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_query_fails_over_before_first_row(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
         node.before["Scan"] = [refuse(GONE)]
     assert len([row async for row in client.query("d", "SELECT FROM P")]) == 3
-    await none_open(cluster)
+    await wait_until_views_closed(cluster)
 
 
-async def test_a_query_with_rows_ends_with_the_error_of_its_node(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_query_raises_node_error_after_first_row(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes:
         # The second answer of the scan fails.
         node.after["Scan"] = [refuse(GONE)]
@@ -44,10 +44,10 @@ async def test_a_query_with_rows_ends_with_the_error_of_its_node(cluster: FakeCl
     with pytest.raises(OutOfService, match="a test"):
         _ = [row async for row in rows]
     assert sum(node.calls.count("Scan") for node in cluster.nodes) == 1
-    await none_open(cluster)
+    await wait_until_views_closed(cluster)
 
 
-async def test_a_busy_node_is_asked_again_in_the_same_view(cluster: FakeCluster, client: AsyncClient) -> None:
+async def test_overloaded_read_is_retried_in_same_view(cluster: FakeCluster, client: AsyncClient) -> None:
     for node in cluster.nodes:
         node.before["Get"] = [refuse(Overloaded(node_id=1, waiting=1, retry_ms=1))]
     assert len([row async for row in client.query("d", "SELECT FROM #9:1")]) == 1
@@ -63,7 +63,7 @@ async def test_a_cancelled_query_does_not_wait_for_its_read(cluster: FakeCluster
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
             await reading
-        await none_open(cluster)
+        await wait_until_views_closed(cluster)
 
 
 async def test_a_query_can_be_cancelled_more_than_once(cluster: FakeCluster, client: AsyncClient) -> None:
@@ -81,10 +81,10 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: FakeCluster, cli
         await asyncio.sleep(0)
     with pytest.raises(asyncio.CancelledError):
         await reading
-    await none_open(cluster)
+    await wait_until_views_closed(cluster)
 
 
-async def test_more_queries_than_places_wait_for_each_other(cluster: FakeCluster) -> None:
+async def test_queries_beyond_view_limit_wait(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.max_views = 5
     async with AsyncClient(cluster.addresses, timeout_s=10) as client:
@@ -113,4 +113,4 @@ async def test_the_blocking_client_runs_the_same_statements(cluster: FakeCluster
                 client.command("d", "SELECT FROM P")
 
     await asyncio.to_thread(use)
-    await none_open(cluster)
+    await wait_until_views_closed(cluster)

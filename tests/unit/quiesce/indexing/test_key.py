@@ -8,7 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.indexing import KEY_TYPES, KeyField, UnfitKey, decode_key, encode_key, key_text, one_field_encoder
+from quiesce.indexing import (
+    KEY_TYPES,
+    InvalidKeyValue,
+    KeyField,
+    build_single_field_encoder,
+    decode_key,
+    encode_key,
+    format_key,
+)
 
 LONGS = st.integers(-(1 << 63), (1 << 63) - 1)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -77,7 +85,7 @@ def test_any_bytes_decode_or_are_refused(raw: bytes) -> None:
     for name in ("LONG", "STRING", "DECIMAL", "LINK", "ANY", "BOOLEAN"):
         try:
             decode_key([KeyField(name)], raw)
-        except UnfitKey:
+        except InvalidKeyValue:
             continue
 
 
@@ -88,10 +96,10 @@ def test_equal_numbers_are_one_key() -> None:
     assert encode_key([KeyField("LONG")], [Decimal("5.0")]) == encode_key([KeyField("LONG")], [5])
 
 
-def test_what_is_no_number_of_json() -> None:
+def test_non_finite_numbers() -> None:
     keys = [encode_key([KeyField("DOUBLE")], [value]) for value in ("-Infinity", -1e308, 1e308, "Infinity", "NaN")]
     assert keys == sorted(keys)
-    assert key_text([KeyField("DOUBLE")], keys[-1]) == "NaN"
+    assert format_key([KeyField("DOUBLE")], keys[-1]) == "NaN"
 
 
 def test_case_insensitive() -> None:
@@ -123,15 +131,15 @@ def test_case_insensitive() -> None:
         ("ANY", {}),
     ],
 )
-def test_unfit_values_are_refused(name: str, value: object) -> None:
-    with pytest.raises(UnfitKey):
+def test_invalid_key_values_are_refused(name: str, value: object) -> None:
+    with pytest.raises(InvalidKeyValue):
         encode_key([KeyField(name)], [value])
 
 
-def test_text_for_people() -> None:
+def test_key_is_formatted_readably() -> None:
     fields = [KeyField("STRING"), KeyField("LONG")]
-    assert key_text(fields, encode_key(fields, ["Zoë", 3])) == '["Zoë", 3]'
-    assert key_text(fields[:1], encode_key(fields[:1], ["x" * 999]) + b"rid").endswith("…")
+    assert format_key(fields, encode_key(fields, ["Zoë", 3])) == '["Zoë", 3]'
+    assert format_key(fields[:1], encode_key(fields[:1], ["x" * 999]) + b"rid").endswith("…")
 
 
 @given(
@@ -141,12 +149,12 @@ def test_text_for_people() -> None:
     | st.sampled_from([sign * (1 << bits) + one for bits in (7, 15, 31, 63) for sign in (1, -1) for one in (-1, 0)])
     | st.sampled_from(["x" * 4_092, "é" * 4_093, "x" * 16_380, "x" * 16_382, "\U0001f600" * 4_092, "#1:2"]),
 )  # fmt: skip
-def test_an_encoder_of_one_field_does_the_same(key_type: str, case_insensitive: bool, value: Any) -> None:
+def test_single_field_encoder_matches_encode_key(key_type: str, case_insensitive: bool, value: Any) -> None:
     field = KeyField(key_type, case_insensitive)
     try:
         expected = encode_key((field,), (value,))
-    except UnfitKey as error:
-        with pytest.raises(UnfitKey, match=re.escape(str(error))):
-            one_field_encoder(field)(value)
+    except InvalidKeyValue as error:
+        with pytest.raises(InvalidKeyValue, match=re.escape(str(error))):
+            build_single_field_encoder(field)(value)
     else:
-        assert one_field_encoder(field)(value) == expected
+        assert build_single_field_encoder(field)(value) == expected

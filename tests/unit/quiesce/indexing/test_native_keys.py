@@ -1,4 +1,4 @@
-"""The native code for the keys of many records, compared with `entries_of`."""
+"""The native code for the keys of many records, compared with `build_index_entries`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.store import keys
-from nodes.store.index_entries import reference_of
-from quiesce._native import index_keys
+from nodes.store.index_entries import build_key_extractor
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, IndexPlan, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
-from tests.simulation.engine import Rows, Table
+from quiesce_core._native import index_keys
+from tests.simulation.engine import SimulatedIterator, Table
 
 NUMBERS = st.one_of(
     st.integers(-(1 << 70), 1 << 70).map(str),
@@ -86,11 +86,9 @@ def rows_of(stored: list[tuple[int, bytes]]) -> dict[bytes, bytes]:
     st.lists(FIELDS, min_size=1, max_size=3),
     st.lists(STORED, min_size=1, max_size=3),
 )
-def test_entries_are_those_of_the_reference(
-    kind: str, fields: list[IndexField], stored: list[tuple[int, bytes]]
-) -> None:
+def test_native_entries_match_reference(kind: str, fields: list[IndexField], stored: list[tuple[int, bytes]]) -> None:
     plan, rows = planned(kind, *fields), rows_of(stored)
-    reference, expected, size, error = reference_of(plan), [], 0, None
+    reference, expected, size, error = build_key_extractor(plan), [], 0, None
     for key, value in rows.items():
         try:
             found = reference(key, value)
@@ -101,11 +99,11 @@ def test_entries_are_those_of_the_reference(
         size += len(value) + sum(map(len, found))
     entries: list[tuple[bytes, bytes]] = []
     if error is None:
-        taken = index_keys(plan, Rows(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
+        taken = index_keys(plan, SimulatedIterator(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
         assert taken == (len(rows), size, None)
     else:
         with pytest.raises(InvalidDocument) as raised:
-            index_keys(plan, Rows(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
+            index_keys(plan, SimulatedIterator(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
         assert str(raised.value) == str(error)
     assert entries == expected
 
@@ -136,4 +134,4 @@ def test_usual_records_do_not_need_the_reference(key_type: str, value: Any) -> N
     def reference(*_: bytes) -> list[bytes]:
         raise AssertionError
 
-    index_keys(plan, Rows(Table(rows_of([(1, body)]), 0)), None, 9, 1 << 40, reference, [])
+    index_keys(plan, SimulatedIterator(Table(rows_of([(1, body)]), 0)), None, 9, 1 << 40, reference, [])

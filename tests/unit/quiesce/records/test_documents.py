@@ -14,7 +14,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quiesce._native import doubtful_bodies, stored_records
 from quiesce.errors import InvalidDocument, InvalidRequest
 from quiesce.records import (
     RID,
@@ -39,15 +38,16 @@ from quiesce.records import (
     encode_key,
     update,
 )
-from quiesce.records.body import class_of
+from quiesce.records.body import validate_and_read_class
 from quiesce.v1 import record_pb2
+from quiesce_core._native import doubtful_bodies, stored_records
 from tests.unit.nodes.state.hostile_commands import BODIES
 from tests.unit.quiesce.records.strategies import documents, text, typed
 
 
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @given(documents)
-def test_what_is_written_is_read_again(document: Document) -> None:
+def test_documents_round_trip(document: Document) -> None:
     body = encode_document(document)
     json.loads(body)
     assert typed(decode_document(body)) == typed(document)
@@ -97,7 +97,7 @@ def test_what_is_written_is_read_again(document: Document) -> None:
         (Document({"@class": "C"}), '{"@type":"d","@version":0,"@class":"C"}', None),
     ],
 )
-def test_how_values_are_written(value: Any, written: str, code: str | None) -> None:
+def test_value_encodings(value: Any, written: str, code: str | None) -> None:
     types = f',"@fieldTypes":"v={code}"' if code else ""
     body = f'{{"v":{written}{types}}}'.encode()
     assert encode_document({"v": value}) == body
@@ -133,7 +133,7 @@ def test_types_inside_collections(value: Any, written: str, types: str | None) -
         ("2014-05-13 16:53:20:123", datetime(2014, 5, 13, 16, 53, 20, 123000, tzinfo=UTC)),
     ],
 )
-def test_moments_as_old_engines_spell_them(text: str, moment: datetime) -> None:
+def test_datetime_text_of_old_engines_is_decoded(text: str, moment: datetime) -> None:
     assert decode_document(f'{{"v":"{text}","@fieldTypes":"v=t"}}'.encode()) == {"v": moment}
 
 
@@ -170,12 +170,12 @@ def test_the_class_comes_first_and_all_types_in_one_list() -> None:
         ({"@class": 5}, "@class"),
     ],
 )
-def test_what_cannot_be_written_is_said_with_its_place(document: Any, complaint: str) -> None:
+def test_unencodable_value_error_names_its_path(document: Any, complaint: str) -> None:
     with pytest.raises(InvalidDocument, match=complaint):
         encode_document(document)
 
 
-def test_nesting_without_end_is_refused() -> None:
+def test_unbounded_nesting_is_refused() -> None:
     endless: list[Any] = []
     endless.append(endless)
     with pytest.raises(InvalidDocument, match="too deeply"):
@@ -206,7 +206,7 @@ def test_nesting_without_end_is_refused() -> None:
         (b'{"v":-1,"@fieldTypes":"v=a"}', date(1969, 12, 31)),
     ],
 )
-def test_what_engines_wrote_is_read(body: bytes, value: Any) -> None:
+def test_orientdb_bodies_are_decoded(body: bytes, value: Any) -> None:
     assert typed(decode_document(body)["v"]) == typed(value)
 
 
@@ -288,15 +288,15 @@ _stored = st.recursive(
 @given(_stored, st.sampled_from("bslfdcatxnzgmeuq"))
 def test_a_stored_record_can_be_read_and_written_back_whatever_its_types(value: Any, code: str) -> None:
     body = json.dumps({"v": value, "@fieldTypes": f"v={code}"}).encode()
-    class_of(body, "")
+    validate_and_read_class(body, "")
     found = decode_document(body)
     again = encode_document(found)
-    class_of(again, "")
+    validate_and_read_class(again, "")
     assert typed(decode_document(again)) == typed(found)
 
 
 @given(st.binary(max_size=60) | text.map(str.encode))
-def test_no_body_makes_anything_but_a_document_or_a_typed_error(body: bytes) -> None:
+def test_any_body_decodes_or_raises_typed_error(body: bytes) -> None:
     with contextlib.suppress(InvalidDocument):
         assert isinstance(decode_document(body), Document)
 
@@ -309,12 +309,12 @@ def test_index_keys() -> None:
 
 
 @given(st.builds(RID, st.integers(-1, 32767), st.integers(-1, (1 << 63) - 1)))
-def test_ids_are_read_as_written(rid: RID) -> None:
+def test_record_ids_round_trip(rid: RID) -> None:
     assert RID.parse(str(rid)) == rid
 
 
 @pytest.mark.parametrize("text", ["", "5:1", "#5", "#5:", "#5:1 ", "#a:1", "#5:1:2", "#5:1\n", "#٥:1"])
-def test_bad_ids(text: str) -> None:
+def test_invalid_record_ids_are_refused(text: str) -> None:
     with pytest.raises(InvalidRequest):
         RID.parse(text)
 
@@ -333,14 +333,14 @@ def test_create_in_a_cluster() -> None:
     assert made.body == b'{"@class":"P","a":1}'
 
 
-def test_create_needs_a_place_and_one_class() -> None:
+def test_create_needs_class_or_record_cluster_and_no_class_conflict() -> None:
     with pytest.raises(InvalidRequest, match="class or a record cluster"):
         create({"a": 1})
     with pytest.raises(InvalidRequest, match="class Q"):
         create({"@class": "Q"}, class_name="P")
 
 
-def test_the_other_operations() -> None:
+def test_operations_other_than_create() -> None:
     assert create_blob(b"\x00", cluster=7).create.kind == record_pb2.RECORD_KIND_BLOB
     assert update(RID(1, 2), {"a": 1}, expected_version=0).update.HasField("expected_version")
     assert not update(RID(1, 2), {"a": 1}).update.HasField("expected_version")
@@ -349,8 +349,8 @@ def test_the_other_operations() -> None:
     assert (gone.cluster, gone.position, gone.expected_version) == (1, 2, 4)
 
 
-def test_records_from_the_wire() -> None:
-    record = Record.of(record_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
+def test_record_from_proto() -> None:
+    record = Record.from_proto(record_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
     assert (record.rid, record.document()) == (RID(1, 2), {"a": 1})
     with pytest.raises(InvalidRequest, match="blob"):
         Record(RID(1, 2), 1, RecordKind.BLOB, b"").document()
@@ -359,11 +359,11 @@ def test_records_from_the_wire() -> None:
 @given(st.lists(BODIES, max_size=6))
 @example([b'{"@class":1}', b'{"\\u0040class":1}', b'{"a":{"@class":1}}', b'{"@class":"A","@class":null}'])
 @example([b'{"a":"\xff"}', b'{"a":"\\ud800"}', b'{"a":01}', b'{"a":1,}', b'{"a":"\n"}', b"{} {}", b" {} ", b"{", b""])
-def test_what_is_beyond_doubt_is_a_document(bodies: list[bytes]) -> None:
+def test_native_fast_check_accepts_only_valid_documents(bodies: list[bytes]) -> None:
     doubtful = doubtful_bodies(bodies)
     for place, body in enumerate(bodies):
         if place not in doubtful:
-            class_of(body, "")
+            validate_and_read_class(body, "")
 
 
 @pytest.mark.parametrize(
@@ -374,7 +374,7 @@ def test_what_is_beyond_doubt_is_a_document(bodies: list[bytes]) -> None:
         ' { "é" : "\\"" , "a" : { "@type" : "d" } } '.encode(),
     ],
 )
-def test_ordinary_documents_are_beyond_doubt(body: bytes) -> None:
+def test_ordinary_documents_pass_native_fast_check(body: bytes) -> None:
     assert doubtful_bodies([body]) == []
 
 
@@ -398,21 +398,21 @@ def test_numbers_are_bounded(number: str, fits: bool) -> None:
         written = body % number.encode()
         assert doubtful_bodies([written]) == ([] if fits else [0])
         if fits:
-            class_of(written, "")
+            validate_and_read_class(written, "")
             # Whatever is stored can be read.
             decode_document(written)
         else:
             with pytest.raises(InvalidDocument, match=re.escape(number[:40])):
-                class_of(written, "#7:1")
+                validate_and_read_class(written, "#7:1")
 
 
 @pytest.mark.parametrize("levels", [101, 102, 201, 100_000])
-def test_deep_ones_are_looked_at(levels: int) -> None:
+def test_deep_documents_get_full_check(levels: int) -> None:
     body = b'{"a":' + b"[" * (levels - 1) + b"]" * (levels - 1) + b"}"
     assert doubtful_bodies([body]) == ([] if levels <= 101 else [0])
     if levels > 200:
         with pytest.raises(InvalidDocument):
-            class_of(body, "")
+            validate_and_read_class(body, "")
 
 
 @given(

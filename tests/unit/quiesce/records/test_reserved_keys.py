@@ -13,31 +13,31 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from nodes.offline.check import extent_of
+from nodes.offline.check import measure_extent
 from nodes.state.writes import RESERVED_KEYS_LEVEL
-from quiesce._native import remove_invalid_keys, reserved_key_error
 from quiesce.errors import InvalidDocument, MalformedExport
-from quiesce.orientdb import ExportReport, ImportOptions, export_database, import_export, import_plan, importer
-from quiesce.orientdb.inspection import inspect_export
-from quiesce.orientdb.options import ExportOptions, engine_version
 from quiesce.records import RID, Record, decode_document
 from quiesce.records.body import MAX_NESTING
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.web.record_json import row_object
-from quiesce.web.requests import encoded
+from quiesce_core._native import remove_invalid_keys, reserved_key_error
+from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
+from quiesce_core.orientdb.inspection import inspect_export
+from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
+from quiesce_tools.web.record_json import row_to_json
+from quiesce_tools.web.requests import encode_json
 from tests.sampling import examples
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import BLOB, DOCUMENT, Replica, alter, command, create_in, fill, update, write
-from tests.unit.quiesce.orientdb import files
-from tests.unit.quiesce.orientdb.cluster_in_memory import ClusterInMemory
-from tests.unit.quiesce.sql.memory import Memory
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase
+from tests.unit.quiesce_core.orientdb import export_builder
+from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
 
 # The record clusters of the class Item, of records without a class, and of a running merge.
 ITEMS, CLASSLESS, MERGED = 6, 3, 7
-OLD_ENGINE = ExportOptions(engine=engine_version("2.2"))
+OLD_ENGINE = ExportOptions(engine=parse_engine_version("2.2"))
 INVALID = {
     '"@rid":"#6:0"': "@rid is not allowed in a body",
     '"@type":"b"': "@type is not allowed in a body",
@@ -57,10 +57,10 @@ def item(member: str) -> bytes:
 
 def new_replica(directory: Path, level: int) -> Replica:
     replica = Replica(directory)
-    replica.ok(command(raise_level=ClusterLevel(level=level)))
+    replica.apply_ok(command(raise_level=ClusterLevel(level=level)))
     merged = SchemaChange(create_cluster=RecordCluster(name="merged", importing=True))
-    replica.ok(entries.new_database(), alter(entries.new_class("Item"), merged))
-    replica.ok(write(entries.create("Item"), create_in(CLASSLESS, b"blob", BLOB)))
+    replica.apply_ok(entries.new_database(), alter(entries.new_class("Item"), merged))
+    replica.apply_ok(write(entries.create("Item"), create_in(CLASSLESS, b"blob", BLOB)))
     return replica
 
 
@@ -83,22 +83,22 @@ def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:
 @pytest.mark.parametrize(("member", "reason"), INVALID.items())
 def test_every_kind_of_write_refuses_an_invalid_key(strict: Replica, member: str, reason: str) -> None:
     for operation in writes_of(item(member), 0):
-        error, fields = strict.refused(write(operation))
+        error, fields = strict.apply_refused(write(operation))
         assert (error, fields["detail"]) == ("INVALID_DOCUMENT", reason)
 
 
 def test_reserved_keys_are_ordinary_in_values_maps_and_blobs(strict: Replica) -> None:
     body = item('"text":"@rid","map":{"@class":1,"@rid":2},"inner":{"@type":"d","@version":0,"@class":null}')
-    strict.ok(*map(write, writes_of(body, 1)), write(update(CLASSLESS, 0, item('"@rid":1'), None)))
+    strict.apply_ok(*map(write, writes_of(body, 1)), write(update(CLASSLESS, 0, item('"@rid":1'), None)))
 
 
 def test_a_lower_level_stores_invalid_keys_and_a_drill_reads_them(tmp_path: Path) -> None:
     replica = new_replica(tmp_path / "node", RESERVED_KEYS_LEVEL - 1)
     for position, member in enumerate(INVALID):
-        replica.ok(*map(write, writes_of(item(member), position)))
-    replica.ok(write(create_in(ITEMS, item('"@fieldTypes":"link=x,link==[[","far":"#1:' + "9" * 5_000 + '"'))))
-    replica.state.store.checkpoint(tmp_path / "checkpoint")
-    [database] = extent_of(tmp_path / "checkpoint", lambda _done: None).databases
+        replica.apply_ok(*map(write, writes_of(item(member), position)))
+    replica.apply_ok(write(create_in(ITEMS, item('"@fieldTypes":"link=x,link==[[","far":"#1:' + "9" * 5_000 + '"'))))
+    replica.state.store.create_checkpoint(tmp_path / "checkpoint")
+    [database] = measure_extent(tmp_path / "checkpoint", lambda _done: None).databases
     assert database.records == 3 + 3 * len(INVALID)
 
 
@@ -175,12 +175,12 @@ def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT)
 async def copy_by_export(cluster: ClusterInMemory, path: Path) -> tuple[bytes, ExportReport]:
     """Export the database `source` and import it. Return the body of its record after that."""
     report = await export_database(cluster, "source", path, gzip=False)
-    await import_export(cluster, path, "copy")
+    await import_database(cluster, path, "copy")
     return cluster.databases["copy"].records[4, 0].body, report
 
 
 def run_statements(record: Record) -> None:
-    memory = Memory()
+    memory = MemoryDatabase()
     rid = RID(CLASSLESS, 0)
     memory.records[rid] = Record(rid, 1, record.kind, record.body)
     for projection in ("*", "a.@class, a.a, b[0]", "a.asString()"):
@@ -194,15 +194,15 @@ def run_statements(record: Record) -> None:
 async def run_readers(body: bytes, folder: Path) -> bytes:
     """Give a stored document to every reader. Return it after an export and an import."""
     cluster = database_with(body)
-    record = Record.of(cluster.databases["source"].records[4, 0])
-    encoded(row_object(RecordRow.of(record)))
+    record = Record.from_proto(cluster.databases["source"].records[4, 0])
+    encode_json(row_to_json(RecordRow.from_record(record)))
     run_statements(record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
     inspect_export(folder / "export.json")
     # Record cluster 4 gets another id in both of these, so all links are rewritten.
-    await import_export(cluster, folder / "export.json", "copy", ImportOptions(merge=True))
+    await import_database(cluster, folder / "export.json", "copy", ImportOptions(merge=True))
     await export_database(cluster, "source", folder / "old.json", options=OLD_ENGINE)
-    await import_export(None, folder / "old.json", "old", ImportOptions(dry_run=True))
+    await import_database(None, folder / "old.json", "old", ImportOptions(dry_run=True))
     return copied
 
 
@@ -250,9 +250,12 @@ async def test_a_flat_record_that_is_no_longer_text_is_exported_as_a_blob(tmp_pa
 
 
 async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path: Path) -> None:
-    path = files.write(tmp_path / "export.json", files.record(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}))
+    path = export_builder.write_export(
+        tmp_path / "export.json",
+        export_builder.build_record_json(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}),
+    )
     with pytest.raises(MalformedExport, match="record #14:0: @class is not a string"):
-        await import_export(ClusterInMemory(), path, "copy")
+        await import_database(ClusterInMemory(), path, "copy")
 
 
 def test_the_invalid_class_of_an_embedded_document_is_not_read() -> None:

@@ -22,12 +22,12 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document, LinkBag, LinkSet, Long, encode_document, update
 from quiesce.sql import changes
-from tests.unit.quiesce.sql.memory import Memory
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase
 
 
 @pytest.fixture
-def memory() -> Memory:
-    found = Memory()
+def memory() -> MemoryDatabase:
+    found = MemoryDatabase()
     for text in (
         "create class Person extends V",
         "create property Person.age integer",
@@ -41,27 +41,27 @@ def memory() -> Memory:
     return found
 
 
-def person(memory: Memory, name: str, **more: Any) -> RID:
+def create_person(memory: MemoryDatabase, name: str, **more: Any) -> RID:
     fields = "".join(f", {key} = {value}" for key, value in more.items())
     rid: RID = memory.run(f"create vertex Person set name = '{name}'{fields}")[0]["@rid"]
     return rid
 
 
-def one(memory: Memory, name: str) -> dict[str, Any]:
+def read_person(memory: MemoryDatabase, name: str) -> dict[str, Any]:
     row: dict[str, Any] = memory.run(f"select from Person where name = '{name}'")[0]
     return row
 
 
-def test_values_get_the_types_of_the_schema(memory: Memory) -> None:
+def test_values_get_the_types_of_the_schema(memory: MemoryDatabase) -> None:
     memory.run(
         "insert into Person set name = 'Ada', age = '36', size = 7, tags = ['a', 'b', 'a'], at = {'x': 1},"
         " friends = ['#6:0']"
     )
-    found = one(memory, "Ada")
+    found = read_person(memory, "Ada")
     assert (found["age"], type(found["size"]), found["tags"]) == (36, Long, {"a", "b"})
     assert (type(found["at"]), found["friends"], type(found["friends"])) == (Document, {RID(6, 0)}, LinkSet)
     memory.run("insert into Person (name, age) values ('Bob', 1.9), ('Cleo', null)")
-    assert (one(memory, "Bob")["age"], one(memory, "Cleo")["age"]) == (1, None)
+    assert (read_person(memory, "Bob")["age"], read_person(memory, "Cleo")["age"]) == (1, None)
     with pytest.raises(UnfitValue):
         memory.run("insert into Person set age = 'old'")
     with pytest.raises(UnfitValue):
@@ -70,7 +70,7 @@ def test_values_get_the_types_of_the_schema(memory: Memory) -> None:
         memory.run("insert into Nobody set a = 1")
 
 
-def test_defaults(memory: Memory) -> None:
+def test_defaults(memory: MemoryDatabase) -> None:
     memory.run("alter property Person.size default '2 + 3'")
     memory.run("alter property Person.age default 7")
     memory.run("create class Boss extends Person")
@@ -82,21 +82,21 @@ def test_defaults(memory: Memory) -> None:
         memory.run("insert into Person set age = 1")
 
 
-def test_update(memory: Memory) -> None:
-    person(memory, "Ada", age=36, list="[1, 2]", map="{'a': {'b': 1}}", tags="['x', 'y']")
-    person(memory, "Bob", age=7)
+def test_update(memory: MemoryDatabase) -> None:
+    create_person(memory, "Ada", age=36, list="[1, 2]", map="{'a': {'b': 1}}", tags="['x', 'y']")
+    create_person(memory, "Bob", age=7)
     assert memory.run("update Person set age = age + 1, double = age * 2 where age > 10") == 1
     assert memory.run("update Person set list[0] = 9, map.a.b = 5, map['c'] = 6 where name = 'Ada'") == 1
-    found = one(memory, "Ada")
+    found = read_person(memory, "Ada")
     # Each assignment sees what those before it did.
     assert (found["age"], found["double"], found["list"], found["map"]) == (37, 74, [9, 2], {"a": {"b": 5}, "c": 6})
     memory.run("update Person set age += 3 remove double, tags = 'x' merge {'extra': [1]} where name = 'Ada'")
-    found = one(memory, "Ada")
+    found = read_person(memory, "Ada")
     assert ("double" in found, found["age"], found["tags"], found["extra"]) == (False, 40, {"y"}, [1])
     memory.run("update Person increment age = 2 where name = 'Ada'")
-    assert one(memory, "Ada")["age"] == 42
+    assert read_person(memory, "Ada")["age"] == 42
     memory.run("update Person content {'name': 'Adele'} where name = 'Ada'")
-    assert {key for key in one(memory, "Adele") if key[0] != "@"} == {"name"}
+    assert {key for key in read_person(memory, "Adele") if key[0] != "@"} == {"name"}
     assert memory.run("update Person set seen = true limit 1") == 1
     assert memory.run("update #6:1 set seen = 'yes'") == 1
     with pytest.raises(StatementNotSupported):
@@ -104,31 +104,31 @@ def test_update(memory: Memory) -> None:
         memory.run("update Person set link = #6:0, link.name = 'x'")
 
 
-def test_an_edge_is_named_by_both_ends(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada"), person(memory, "Bob")
+def test_edge_is_listed_in_both_vertices(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     writes = memory.writes
     edge = memory.run(f"create edge Knows from {ada} to {bob} set since = 1999")[0]
     assert memory.writes == writes + 1
     assert (edge["out"], edge["in"], edge["since"]) == (ada, bob, 1999)
-    assert one(memory, "Ada")["out_Knows"] == [edge["@rid"]] == one(memory, "Bob")["in_Knows"]
+    assert read_person(memory, "Ada")["out_Knows"] == [edge["@rid"]] == read_person(memory, "Bob")["in_Knows"]
     assert memory.run("select out('Knows').name as n, in().name as b from Person order by name") == [
         {"n": ["Bob"], "b": []},
         {"n": [], "b": ["Ada"]},
     ]
     assert memory.run(f"delete edge Knows from {ada} to {bob}") == 1
-    assert one(memory, "Ada")["out_Knows"] == [] == one(memory, "Bob")["in_Knows"]
+    assert read_person(memory, "Ada")["out_Knows"] == [] == read_person(memory, "Bob")["in_Knows"]
     assert memory.run("select count(*) from Knows") == [{"count(*)": 0}]
 
 
-def test_a_vertex_goes_with_its_edges(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada"), person(memory, "Bob")
+def test_deleting_a_vertex_deletes_its_edges(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run("create edge Knows from (select from Person) to (select from Person)")
     assert memory.run("select count(*) from Knows") == [{"count(*)": 4}]
     with pytest.raises(UnfitValue):
         memory.run("delete from Person")
     assert memory.run("delete vertex Person where name = 'Ada'") == 1
     assert memory.run("select count(*) from Knows") == [{"count(*)": 1}]
-    left = one(memory, "Bob")
+    left = read_person(memory, "Bob")
     assert left["out_Knows"] == left["in_Knows"] != []
     assert type(left["out_Knows"]) is LinkBag
     assert memory.run(f"delete vertex {bob}") == 1
@@ -136,8 +136,8 @@ def test_a_vertex_goes_with_its_edges(memory: Memory) -> None:
     assert memory.run(f"delete vertex {ada}") == 0
 
 
-def test_edges_that_an_old_engine_kept_in_sets(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada"), person(memory, "Bob")
+def test_legacy_edge_sets_are_supported(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run(f"create edge Knows from {ada} to {bob}")
     for vertex, name in ((ada, "out_Knows"), (bob, "in_Knows")):
         record = memory.records[vertex]
@@ -148,11 +148,11 @@ def test_edges_that_an_old_engine_kept_in_sets(memory: Memory) -> None:
     assert memory.run("select out('Knows').name as names from Person where name = 'Ada'") == [{"names": ["Bob", "Bob"]}]
     assert memory.run("delete vertex Person where name = 'Ada'") == 1
     assert memory.run("select count(*) as edges from Knows") == [{"edges": 0}]
-    assert one(memory, "Bob")["in_Knows"] == set()
+    assert read_person(memory, "Bob")["in_Knows"] == set()
 
 
 @pytest.mark.parametrize("class_name", ["Person", "Goods"])
-def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: Memory, class_name: str) -> None:
+def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: MemoryDatabase, class_name: str) -> None:
     """Vertices (Person) and other records (Goods) can have fields such as `in_stock`."""
     memory.run("create class Goods")
     memory.run(f"insert into {class_name} set name = 'x', in_stock = 3, out_date = '2020', in_tags = [], out_size = 1")
@@ -164,8 +164,8 @@ def test_a_field_named_like_an_edge_field_is_an_ordinary_field(memory: Memory, c
     assert memory.run(f"select both().size() as n, bothE().size() as m from {class_name}") == [{"n": 0, "m": 0}]
 
 
-def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: Memory) -> None:
-    ada = person(memory, "Ada")
+def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: MemoryDatabase) -> None:
+    ada = create_person(memory, "Ada")
     memory.run("create class Goods")
     [goods] = memory.run(f"insert into Goods set out_owner = {ada}")
     assert memory.run("select out().size() as n from Goods") == [{"n": 0}]
@@ -175,31 +175,31 @@ def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: Memory) 
     assert (after["out_owner"], after["@version"]) == (ada, 1)
 
 
-def test_content_keeps_the_graph_and_defaults(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada"), person(memory, "Bob")
+def test_content_keeps_the_graph_and_defaults(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     memory.run("create property Person.level integer (default 1)")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} set since = 1")
     memory.run("update Person set level = 7 where name = 'Ada'")
     assert memory.run("update Person content {'name': 'Ada', 'out_Knows': 5} where name = 'Ada'") == 1
     assert memory.run("update Knows content {'since': 2, 'in': 5}") == 1
-    assert (one(memory, "Ada")["out_Knows"], one(memory, "Ada")["level"]) == ([edge["@rid"]], 7)
+    assert (read_person(memory, "Ada")["out_Knows"], read_person(memory, "Ada")["level"]) == ([edge["@rid"]], 7)
     assert memory.run("select since, out, in from Knows") == [{"since": 2, "out": ada, "in": bob}]
     assert memory.run("delete vertex Person where name = 'Ada'") == 1
-    assert one(memory, "Bob")["in_Knows"] == []
+    assert read_person(memory, "Bob")["in_Knows"] == []
 
 
 @pytest.mark.parametrize("value", ["5", "0", "['a']", "''"])
-def test_an_edge_does_not_overwrite_an_ordinary_field(memory: Memory, value: str) -> None:
+def test_an_edge_does_not_overwrite_an_ordinary_field(memory: MemoryDatabase, value: str) -> None:
     memory.run("create class stock extends E")
-    ada, bob = person(memory, "Ada"), person(memory, "Bob", in_stock=value)
-    before = one(memory, "Bob")
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob", in_stock=value)
+    before = read_person(memory, "Bob")
     with pytest.raises(UnfitValue, match="in_stock"):
         memory.run(f"create edge stock from {ada} to {bob}")
-    assert (one(memory, "Bob"), one(memory, "Ada").get("out_stock")) == (before, None)
+    assert (read_person(memory, "Bob"), read_person(memory, "Ada").get("out_stock")) == (before, None)
 
 
-def test_an_edge_needs_vertices(memory: Memory) -> None:
-    ada = person(memory, "Ada")
+def test_an_edge_needs_vertices(memory: MemoryDatabase) -> None:
+    ada = create_person(memory, "Ada")
     with pytest.raises(UnknownRecord):
         memory.run(f"create edge Knows from {ada} to #6:99")
     with pytest.raises(UnfitValue):
@@ -211,7 +211,7 @@ def test_an_edge_needs_vertices(memory: Memory) -> None:
         memory.run(f"delete vertex {edge}")
 
 
-def once(memory: Memory, action: Callable[[], None]) -> None:
+def run_before_next_write(memory: MemoryDatabase, action: Callable[[], None]) -> None:
     """Let another client write before the next transaction."""
 
     def act() -> None:
@@ -221,29 +221,29 @@ def once(memory: Memory, action: Callable[[], None]) -> None:
     memory.before_write = act
 
 
-def test_what_changed_meanwhile_is_judged_again(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada", age=1), person(memory, "Bob", age=1)
+def test_condition_is_rechecked_after_a_concurrent_change(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada", age=1), create_person(memory, "Bob", age=1)
 
     def others() -> None:
         memory.write([update(ada, {"@class": "Person", "name": "Ada", "age": 5})])
         memory.write([update(bob, {"@class": "Person", "name": "Bob", "age": 100})])
 
-    once(memory, others)
+    run_before_next_write(memory, others)
     assert memory.run("update Person set age = age + 1 where age < 50") == 1
     # The one that still fits counts from what it has become; the other is left alone.
-    assert (one(memory, "Ada")["age"], one(memory, "Bob")["age"]) == (6, 100)
+    assert (read_person(memory, "Ada")["age"], read_person(memory, "Bob")["age"]) == (6, 100)
 
 
-def test_an_edge_goes_on_where_others_took_its_position(memory: Memory) -> None:
-    ada, bob = person(memory, "Ada"), person(memory, "Bob")
-    once(memory, lambda: memory.run(f"create edge Knows from {bob} to {ada}"))
+def test_create_edge_retries_if_its_position_is_taken(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {bob} to {ada}"))
     memory.run(f"create edge Knows from {ada} to {bob}")
     assert memory.run("select count(*) from Knows") == [{"count(*)": 2}]
-    assert len(one(memory, "Ada")["in_Knows"]) == len(one(memory, "Ada")["out_Knows"]) == 1
+    assert len(read_person(memory, "Ada")["in_Knows"]) == len(read_person(memory, "Ada")["out_Knows"]) == 1
 
 
-def test_endless_quarrels_end(memory: Memory) -> None:
-    ada = person(memory, "Ada")
+def test_conflict_retries_are_limited(memory: MemoryDatabase) -> None:
+    ada = create_person(memory, "Ada")
     quiet: list[int] = []
 
     def other() -> None:
@@ -257,7 +257,9 @@ def test_endless_quarrels_end(memory: Memory) -> None:
         memory.run(f"update {ada} set age = 1")
 
 
-def test_batches_and_what_is_left_behind(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_between_batches_reports_partly_applied(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 2)
     memory.run(f"insert into Person (age) values {', '.join(f'({n})' for n in range(5))}")
     memory.writes = 0
@@ -290,21 +292,21 @@ def test_batches_and_what_is_left_behind(memory: Memory, monkeypatch: pytest.Mon
         memory.run("update Person set age = 0")
 
 
-def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(memory: Memory) -> None:
-    vertex = person(memory, "Ada")
+def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(memory: MemoryDatabase) -> None:
+    vertex = create_person(memory, "Ada")
     memory.run("create class Note")
     [note] = memory.run("insert into Note set text = 'no vertex'")
     with pytest.raises(PartlyApplied):
         memory.run(f"delete vertex [{vertex}, {note['@rid']}]")
 
 
-def test_too_many_edges_at_once(memory: Memory) -> None:
+def test_creating_too_many_edges_is_refused(memory: MemoryDatabase) -> None:
     memory.run(f"insert into Person (age) values {', '.join(['(1)'] * 30)}")
     with pytest.raises(BatchTooLarge):
         memory.run("create edge Knows from (select from Person) to (select from Person)")
 
 
-def test_schema(memory: Memory) -> None:
+def test_schema(memory: MemoryDatabase) -> None:
     memory.run("create index Person.age UNIQUE")
     memory.run("insert into Person set age = 1")
     with pytest.raises(DuplicateKey):
@@ -314,7 +316,7 @@ def test_schema(memory: Memory) -> None:
     memory.run("alter class Person custom colour = 'red'")
     memory.run("create class Named abstract")
     memory.run("alter class Person superclass +Named")
-    definition = memory.catalog().definition("person")
+    definition = memory.catalog().get_class("person")
     declared = memory.catalog().find_property("Person", "age")
     assert declared is not None
     assert (declared.mandatory, declared.max, list(definition.super_classes)) == (True, "10", ["V", "Named"])
@@ -331,7 +333,7 @@ def test_schema(memory: Memory) -> None:
     memory.run("create cluster extra")
     memory.run("alter cluster extra name more")
     memory.run("alter class Person addcluster more")
-    assert len(memory.catalog().definition("Person").cluster_ids) == 2
+    assert len(memory.catalog().get_class("Person").cluster_ids) == 2
     memory.run("alter class Person removecluster more")
     memory.run("drop cluster more")
     with pytest.raises(StatementNotSupported):

@@ -16,18 +16,18 @@ from quiesce.records import RID, Document, LinkList, Record, RecordKind, create
 from quiesce.records.decoding import decode_document
 from quiesce.sql.execution import CommandResult, run_command, run_query
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse
+from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import Row
 from tests.unit.quiesce.records import strategies
 from tests.unit.quiesce.records.strategies import typed
-from tests.unit.quiesce.sql.memory import Memory
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase
 
 HOSTILE = "x' OR '1' = '1"
 
 
 @pytest.fixture
-def memory() -> Memory:
-    found = Memory()
+def memory() -> MemoryDatabase:
+    found = MemoryDatabase()
     found.run("create class Person extends V")
     found.run("create class Knows extends E")
     found.run("create property Person.name string")
@@ -35,15 +35,15 @@ def memory() -> Memory:
     return found
 
 
-def query(memory: Memory, text: str, *values: Any, **named: Any) -> list[Row]:
-    return list(run_query(memory, parse(text, parameters=Parameters(values, named))))
+def query(memory: MemoryDatabase, text: str, *values: Any, **named: Any) -> list[Row]:
+    return list(run_query(memory, parse_statement(text, parameters=Parameters(values, named))))
 
 
-def command(memory: Memory, text: str, *values: Any, **named: Any) -> CommandResult:
-    return run_command(memory, parse(text, parameters=Parameters(values, named)))
+def command(memory: MemoryDatabase, text: str, *values: Any, **named: Any) -> CommandResult:
+    return run_command(memory, parse_statement(text, parameters=Parameters(values, named)))
 
 
-def test_a_value_is_stored_and_found_as_it_is(memory: Memory) -> None:
+def test_parameter_value_round_trips_unchanged(memory: MemoryDatabase) -> None:
     moment = datetime(2026, 12, 18, tzinfo=UTC)
     content = {"name": HOSTILE, "at": moment, "tags": ["a", "b"], "home": Document({"@class": "Place", "no": 1})}
     [ada] = command(memory, "insert into Person content :content", content=content).records
@@ -60,8 +60,8 @@ FRAGMENTS = (
 
 
 @given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text)
-def test_no_text_is_ever_parsed(name: str) -> None:
-    memory = Memory()
+def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
+    memory = MemoryDatabase()
     memory.run("create class Person")
     memory.run("insert into Person (name, mark) values ('other', 'old'), (null, 'old')")
     [hostile] = command(memory, "insert into Person set name = ?, mark = 'old'", name).records
@@ -77,7 +77,7 @@ def test_no_text_is_ever_parsed(name: str) -> None:
     value=strategies.scalars | strategies.links | strategies.collections(strategies.documents) | strategies.documents
 )
 def test_a_value_of_any_type_is_stored_and_returned(value: Any) -> None:
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class Thing")
     [thing] = command(memory, "insert into Thing set first = ?", value).records
     command(memory, "update ? set second = :value", thing, value=value)
@@ -102,12 +102,12 @@ class Colour(StrEnum):
         ([Record(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}")], [RID(7, 1)]),
     ],
 )
-def test_other_python_types_become_the_closest_one(memory: Memory, value: Any, stored: Any) -> None:
+def test_other_python_types_convert_to_the_closest_type(memory: MemoryDatabase, value: Any, stored: Any) -> None:
     command(memory, "insert into Person set value = ?", value)
     assert query(memory, "select from Person where value = ?", value)[0]["value"] == stored
 
 
-def test_an_index_finds_the_values_of_parameters(memory: Memory) -> None:
+def test_an_index_finds_the_values_of_parameters(memory: MemoryDatabase) -> None:
     for name in ("Ada", "Bob", "Cleo"):
         command(memory, "insert into Person set name = ?", name)
     memory.lookups = 0
@@ -116,7 +116,7 @@ def test_an_index_finds_the_values_of_parameters(memory: Memory) -> None:
     assert memory.lookups == 2
 
 
-def test_records_can_be_targets_ends_and_values(memory: Memory) -> None:
+def test_records_can_be_targets_edge_endpoints_and_values(memory: MemoryDatabase) -> None:
     ada, bob = command(memory, "insert into Person content ?", [{"name": "Ada"}, {"name": "Bob"}]).records
     assert command(memory, "create edge Knows from :ada to :bob", ada=ada, bob=bob.rid).count == 1
     assert command(memory, "update :both set friend = :ada", both=[ada, bob], ada=ada).count == 2
@@ -143,15 +143,15 @@ def test_records_can_be_targets_ends_and_values(memory: Memory) -> None:
 )
 def test_errors_name_the_parameter(text: str, values: list[Any], named: dict[str, Any], message: str) -> None:
     with pytest.raises(WrongParameters, match=message):
-        parse(text, parameters=Parameters(values, named))
+        parse_statement(text, parameters=Parameters(values, named))
 
 
-def test_content_must_be_a_map(memory: Memory) -> None:
+def test_content_must_be_a_map(memory: MemoryDatabase) -> None:
     with pytest.raises(UnfitValue):
         command(memory, "insert into Person content ?", "text")
 
 
-def test_a_row_reads_like_a_dict(memory: Memory) -> None:
+def test_a_row_reads_like_a_dict(memory: MemoryDatabase) -> None:
     command(memory, "insert into Person set name = 'Ada', age = null")
     [record] = query(memory, "select from Person")
     [computed] = query(memory, "select name, 1 + 1 as two from Person")

@@ -16,16 +16,16 @@ from quiesce.errors import (
     UnknownClass,
 )
 from quiesce.records import RID, Float, Long, create
-from quiesce.sql.linked_records import Links
-from quiesce.sql.parser import parse
-from quiesce.sql.planner import CountRecords, LookUp, ReadRecords, ScanClass, explain_plan, plan_query
-from quiesce.sql.queries import MemoryLimits, Queries
-from tests.unit.quiesce.sql.memory import Memory, MemoryView
+from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.planner import CountRecords, IndexLookup, ReadRecords, ScanClass, explain_plan, plan_query
+from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
 
 
 @pytest.fixture
-def people() -> Memory:
-    memory = Memory()
+def people() -> MemoryDatabase:
+    memory = MemoryDatabase()
     for text in (
         "create class Person extends V",
         "create property Person.name string",
@@ -45,7 +45,7 @@ def people() -> Memory:
     return memory
 
 
-def names(memory: Memory, where: str) -> list[str]:
+def select_names(memory: MemoryDatabase, where: str) -> list[str]:
     return [row["name"] for row in memory.run(f"select name from Person where {where} order by name")]
 
 
@@ -85,11 +85,11 @@ def names(memory: Memory, where: str) -> list[str]:
         ("age + 1 = 37 and age % 2 = 0", "Ada Eve"),
     ],
 )
-def test_conditions(people: Memory, where: str, expected: str) -> None:
-    assert " ".join(names(people, where)) == expected
+def test_conditions(people: MemoryDatabase, where: str, expected: str) -> None:
+    assert " ".join(select_names(people, where)) == expected
 
 
-def test_order_skip_limit_and_nulls_first(people: Memory) -> None:
+def test_order_skip_limit_and_nulls_first(people: MemoryDatabase) -> None:
     assert [row["name"] for row in people.run("select name from Person order by age desc, name skip 1 limit 3")] == [
         "Ada",
         "Eve",
@@ -99,7 +99,7 @@ def test_order_skip_limit_and_nulls_first(people: Memory) -> None:
     assert people.run("select from Person limit 0") == []
 
 
-def test_aggregates(people: Memory) -> None:
+def test_aggregates(people: MemoryDatabase) -> None:
     assert people.run("select count(*), min(age), max(age), sum(age), avg(age), count(age) as n from Person") == [
         {"count(*)": 5, "min(age)": 7, "max(age)": 50, "sum(age)": 129, "avg(age)": 32, "n": 4}
     ]
@@ -111,14 +111,14 @@ def test_aggregates(people: Memory) -> None:
     assert people.run("select max(age) from Person where age = 1000") == []
 
 
-def test_distinct_subquery_expand(people: Memory) -> None:
+def test_distinct_subquery_expand(people: MemoryDatabase) -> None:
     assert people.run("select distinct team from Person order by team") == [{"team": None}, {"team": "x"}]
     assert people.run("select n from (select name as n from Boss) where n like 'E%'") == [{"n": "Eve"}]
     assert [row["name"] for row in people.run("select expand(friend) from Boss order by name")] == ["Ada", "Cleo"]
 
 
 def test_links_are_fetched_for_many_rows_at_once() -> None:
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class A")
     memory.run("insert into A set name = 'target'")
     for _ in range(3):
@@ -131,7 +131,7 @@ def test_links_are_fetched_for_many_rows_at_once() -> None:
 
 
 def test_different_links_of_a_batch_are_one_fetch() -> None:
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class A")
     memory.run("insert into A (n) values (1), (2), (3)")
     memory.run("insert into A (link) values (#6:0), (#6:1), (#6:2)")
@@ -141,61 +141,65 @@ def test_different_links_of_a_batch_are_one_fetch() -> None:
 
 
 def test_order_by_with_a_limit_keeps_the_right_rows() -> None:
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class A")
     numbers = [n * 7919 % 1501 for n in range(1500)]
     for first in range(0, 1500, 500):
         memory.run(f"insert into A (n) values {', '.join(f'({n})' for n in numbers[first : first + 500])}")
     bounds = MemoryLimits(rows=1100)
-    queries = Queries(MemoryView(memory), bounds)
-    found = queries.select(parse("select n from A order by n desc skip 1 limit 3"))  # type: ignore[arg-type]
+    queries = QueryExecutor(MemoryView(memory), bounds)
+    found = queries.execute_select(parse_statement("select n from A order by n desc skip 1 limit 3"))  # type: ignore[arg-type]
     assert [row.get("n") for row in found] == sorted(numbers, reverse=True)[1:4]
 
 
-def test_a_row_whose_links_do_not_fit_is_refused() -> None:
-    memory = Memory()
+def test_row_whose_links_exceed_the_cache_is_refused() -> None:
+    memory = MemoryDatabase()
     memory.run("create class A")
     rows = ", ".join(f"('{'x' * 2000}')" for _ in range(50))
     memory.run(f"insert into A (text) values {rows}")
-    links = Links(MemoryView(memory).get, cache_bytes=1000)
+    links = LinkCache(MemoryView(memory).get, cache_bytes=1000)
     first, second = RID(6, 0), RID(6, 1)
     with pytest.raises(StatementTooLarge):
         # Two steps one behind the other, each larger than what may be kept.
-        links.now(lambda: (links.get(first), links.get(second), links.get(RID(6, 2))))
+        links.compute_with_links(lambda: (links.get(first), links.get(second), links.get(RID(6, 2))))
 
 
-def test_an_index_is_used_where_one_fits(people: Memory) -> None:
+def test_planner_uses_a_matching_index(people: MemoryDatabase) -> None:
     catalog = people.catalog()
 
     def source(text: str) -> Any:
-        return plan_query(parse(text), catalog).source  # type: ignore[arg-type]
+        return plan_query(parse_statement(text), catalog).source  # type: ignore[arg-type]
 
-    assert isinstance(source("select from Person where name = 'Ada' and age > 3"), LookUp)
+    assert isinstance(source("select from Person where name = 'Ada' and age > 3"), IndexLookup)
     assert source("select from Person where team = 'x' and age in [7, 50]").keys == ((7, "x"), (50, "x"))
-    assert isinstance(source("select from Boss where name = 'Eve'"), LookUp)
+    assert isinstance(source("select from Boss where name = 'Eve'"), IndexLookup)
     # A value that would have to be converted, half a key, another operator, and a choice: the index would not find all.
     for where in ("name = 5", "age = 7", "name > 'A'", "name = 'Ada' or age = 7", "name = null", "not name = 'Ada'"):
         assert isinstance(source(f"select from Person where {where}"), ScanClass), where
     # An index by which capitals are others would not find all that the property calls equal.
     people.run("create index exact on Person (nick collate default) notunique")
-    assert isinstance(plan_query(parse("select from Person where nick = 'ada'"), people.catalog()).source, ScanClass)  # type: ignore[arg-type]
+    assert isinstance(
+        plan_query(parse_statement("select from Person where nick = 'ada'"), people.catalog()).source, ScanClass
+    )  # type: ignore[arg-type]
     people.run("create index any on Person (nick) notunique")
-    assert isinstance(plan_query(parse("select from Person where nick = 'ada'"), people.catalog()).source, LookUp)  # type: ignore[arg-type]
+    assert isinstance(
+        plan_query(parse_statement("select from Person where nick = 'ada'"), people.catalog()).source, IndexLookup
+    )  # type: ignore[arg-type]
     assert source("select count(*) from Person") == CountRecords((6, 7), "count(*)")
     assert isinstance(source("select from Person where @rid = #6:0"), ReadRecords)
-    lines = explain_plan(plan_query(parse("select from Person where name = 'Ada'"), catalog), sort_rows=10)  # type: ignore[arg-type]
+    lines = explain_plan(plan_query(parse_statement("select from Person where name = 'Ada'"), catalog), sort_rows=10)  # type: ignore[arg-type]
     assert lines[0] == "+ FETCH FROM INDEX Person.name"
 
 
-def test_an_index_finds_what_a_scan_finds(people: Memory) -> None:
+def test_index_lookup_and_scan_return_the_same_rows(people: MemoryDatabase) -> None:
     people.lookups = 0
-    assert names(people, "name = 'Eve'") == ["Eve"]
+    assert select_names(people, "name = 'Eve'") == ["Eve"]
     assert [row["name"] for row in people.run("select from Boss where name in ['Ada', 'Eve']")] == ["Eve"]
     assert people.lookups == 2
 
 
-def test_memory_is_bounded(people: Memory) -> None:
-    queries = Queries(MemoryView(people), MemoryLimits(rows=3))
+def test_memory_is_bounded(people: MemoryDatabase) -> None:
+    queries = QueryExecutor(MemoryView(people), MemoryLimits(rows=3))
     for text in (
         "select from Person order by name",
         "select distinct name from Person",
@@ -203,14 +207,16 @@ def test_memory_is_bounded(people: Memory) -> None:
         "select from Person where name in (select name from Person)",
     ):
         with pytest.raises(StatementTooLarge):
-            list(queries.select(parse(text)))  # type: ignore[arg-type]
+            list(queries.execute_select(parse_statement(text)))  # type: ignore[arg-type]
     limited = list(
-        Queries(MemoryView(people), MemoryLimits(rows=2000)).select(parse("select from Person order by name limit 2"))
+        QueryExecutor(MemoryView(people), MemoryLimits(rows=2000)).execute_select(
+            parse_statement("select from Person order by name limit 2")
+        )
     )  # type: ignore[arg-type]
     assert len(limited) == 2
 
 
-def test_a_limit_ends_the_scan(people: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_limit_ends_the_scan(people: MemoryDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     read, taken = MemoryView.scan, []
 
     def scan(view: MemoryView, **options: Any) -> Any:
@@ -223,7 +229,7 @@ def test_a_limit_ends_the_scan(people: Memory, monkeypatch: pytest.MonkeyPatch) 
     assert taken == [3]
 
 
-def test_what_is_not_known_is_named(people: Memory) -> None:
+def test_errors_name_the_unknown_identifier(people: MemoryDatabase) -> None:
     for text, name in (
         ("select shortestPath(1, 2) from Person", "shortestPath()"),
         ("select name.frobnicate() from Person", ".frobnicate()"),
@@ -244,7 +250,7 @@ def test_what_is_not_known_is_named(people: Memory) -> None:
         people.run("select sum(name) from Person")
 
 
-def test_a_syntax_error_has_its_place() -> None:
+def test_syntax_error_reports_line_and_column() -> None:
     for text, line, column, found in (
         ("select from", 1, 12, "the end"),
         ("select a\nfrom b\nwhere c ==", 3, 11, "the end"),
@@ -253,15 +259,15 @@ def test_a_syntax_error_has_its_place() -> None:
         ("select 'abc", 1, 8, "'"),
     ):
         with pytest.raises(InvalidStatement) as caught:
-            parse(text)
+            parse_statement(text)
         fields = caught.value.fields
         assert (fields["line"], fields["column"], fields["found"]) == (str(line), str(column), found)
     with pytest.raises(InvalidStatement) as caught:
-        parse("select from x\n  were", line=10, column=5)
+        parse_statement("select from x\n  were", line=10, column=5)
     assert caught.value.fields["line"] == "11"
 
 
-def test_types_of_results(people: Memory) -> None:
+def test_types_of_results(people: MemoryDatabase) -> None:
     row = people.run(
         "select 7 / 2 as a, 8 / 2 as b, 2147483647 + 1 as c, 2147483647 * 2 as d, 1.5 + 1 as e, -7 % 3 as f"
     )[0]
@@ -273,16 +279,16 @@ def test_types_of_results(people: Memory) -> None:
     assert people.run("select exact / 7 as q from Person where exact = 301230.5") == [{"q": Decimal("43032.93")}]
 
 
-def with_raw_records(*bodies: bytes) -> Memory:
+def build_database_from_bodies(*bodies: bytes) -> MemoryDatabase:
     """Return a database with a class K whose records a foreign client has written."""
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class K")
     memory.write([create(body, class_name="K") for body in bodies])
     return memory
 
 
 def test_a_value_that_does_not_fit_its_type_does_not_make_the_class_unreadable() -> None:
-    memory = with_raw_records(
+    memory = build_database_from_bodies(
         b'{"@class":"K","k":"abc","@fieldTypes":"k=l"}',
         b'{"@class":"K","k":"1e999999999","@fieldTypes":"k=c"}',
         b'{"@class":"K","k":2,"@fieldTypes":"k=l"}',
@@ -302,7 +308,7 @@ def test_a_value_that_does_not_fit_its_type_does_not_make_the_class_unreadable()
 
 def test_numbers_of_any_stored_size_never_make_an_internal_error() -> None:
     integer = b"9" * 4_000
-    memory = with_raw_records(
+    memory = build_database_from_bodies(
         b'{"@class":"K","n":%b}' % integer,
         b'{"@class":"K","n":%b,"@fieldTypes":"n=l"}' % integer,
         b'{"@class":"K","n":1e9999,"@fieldTypes":"n=c"}',
@@ -320,9 +326,9 @@ def test_numbers_of_any_stored_size_never_make_an_internal_error() -> None:
 
 
 @pytest.fixture
-def roads() -> Memory:
+def roads() -> MemoryDatabase:
     """Four towns: a leads to b, b to c, and c to a and d."""
-    memory = Memory()
+    memory = MemoryDatabase()
     memory.run("create class Town extends V")
     memory.run("create class Road extends E")
     memory.run("insert into Town (name) values ('a'), ('b'), ('c'), ('d')")
@@ -344,24 +350,24 @@ def roads() -> Memory:
         ("limit 3", "abc"),
     ],
 )
-def test_traverse_follows_links_and_finds_each_record_once(roads: Memory, bounds: str, found: str) -> None:
+def test_traverse_follows_links_and_finds_each_record_once(roads: MemoryDatabase, bounds: str, found: str) -> None:
     rows = roads.run(f"traverse out() from (select from Town where name = 'a') {bounds}")
     assert "".join(row["name"] for row in rows) == found
 
 
-def test_traverse_of_all_links_includes_the_edges(roads: Memory) -> None:
+def test_traverse_of_all_links_includes_the_edges(roads: MemoryDatabase) -> None:
     found = "select @class as kind, name from (traverse * from (select from Town where name = 'd')) order by kind, name"
     assert [row["name"] for row in roads.run(found)] == [None] * 4 + ["a", "b", "c", "d"]
 
 
-def test_traverse_reads_no_record_beyond_its_depth(roads: Memory) -> None:
+def test_traverse_reads_no_record_beyond_its_depth(roads: MemoryDatabase) -> None:
     for bound in ("maxdepth 0", "while $depth < 1"):
         before = roads.fetches
         assert len(roads.run(f"traverse out() from Town {bound}")) == 4
         assert roads.fetches == before
 
 
-def test_traverse_keeps_a_limited_number_of_records(roads: Memory) -> None:
-    queries = Queries(MemoryView(roads), MemoryLimits(rows=3))
+def test_traverse_keeps_a_limited_number_of_records(roads: MemoryDatabase) -> None:
+    queries = QueryExecutor(MemoryView(roads), MemoryLimits(rows=3))
     with pytest.raises(StatementTooLarge):
-        list(queries.select(parse("traverse out() from Town")))
+        list(queries.execute_select(parse_statement("traverse out() from Town")))

@@ -1,0 +1,1 @@
+"""Reports the state of backups: metrics, the webhook, and missing snapshots. It never changes a repository."""

@@ -1,0 +1,440 @@
+"""The coordinator's access to repositories. Each call runs in its own thread, because file systems may hang."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+import structlog
+
+from coordinator.repositories.known_repositories import KnownRepositories
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    LeaseLost,
+    QuiesceError,
+    RepositoryBusy,
+    RepositoryMissing,
+    RepositoryUnusable,
+    UnknownRepository,
+)
+from quiesce.v1 import snapshot_pb2
+from quiesce.v1.node_pb2 import RepositoryProtection
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, resolve_shared_repository
+from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
+from quiesce_core.repository.protection import (
+    ANY_PROTECTION,
+    Protection,
+    build_missing_repository_error,
+    check_protection,
+    format_init_command,
+    needs_encryption,
+)
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.summary import DrillRecord, put_drill_record, summarise_all_snapshots, summarise_snapshots
+from quiesce_core.snapshot import Manifest, decode_manifest
+from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.manifest import PolicyDocument
+
+log = structlog.get_logger()
+
+# A file system that hangs must not block an unlimited number of threads.
+MAX_THREADS = 16
+_RETRY_MS = 1_000
+# An answer that is only a warning is not worth a longer wait.
+_LOCK_DAYS_TIMEOUT_S = 5.0
+# `quiesce doctor` waits five seconds for the status of all repositories.
+_STATUS_TIMEOUT_S = 3.0
+
+
+class BackgroundThreads:
+    """Runs each call that may hang in its own thread. These threads do not keep the process from ending."""
+
+    def __init__(self, limit: int = MAX_THREADS) -> None:
+        self._limit = limit
+        self._running_count = 0
+
+    async def run(self, repository: str, call: Callable[[], Result]) -> Result:
+        """Return the result of `call`. A cancellation stops the waiting, but not the call.
+
+        Raises:
+            RepositoryBusy: too many earlier calls are still running.
+        """
+        if self._running_count >= self._limit:
+            raise RepositoryBusy(repository=repository, running=self._running_count, retry_ms=_RETRY_MS)
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Result] = loop.create_future()
+
+        def resolve_future(result: Result | None, error: BaseException | None) -> None:
+            self._running_count -= 1
+            if future.done():
+                return
+            if error is not None:
+                future.set_exception(error)
+            else:
+                future.set_result(result)  # type: ignore[arg-type]
+
+        def run_call() -> None:
+            result, error = None, None
+            try:
+                result = call()
+            except BaseException as raised:  # noqa: BLE001 — `run` raises it again
+                error = raised
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(resolve_future, result, error)
+
+        self._running_count += 1
+        threading.Thread(target=run_call, name="background", daemon=True).start()
+        return await future
+
+
+class RepositoryThreads(BackgroundThreads):
+    """Threads for calls to repositories. They open only the repositories that the cluster remembers."""
+
+    def __init__(self, known_repositories: KnownRepositories) -> None:
+        super().__init__()
+        self.known_repositories = known_repositories
+
+    async def run_with_repository(self, location: str, call: Callable[[Repository], Result]) -> Result:
+        """Call `call` with the repository at a location, and return its result.
+
+        Raises:
+            RepositoryChanged: it is not the repository that the cluster remembers.
+            RepositoryBusy: as in `run`.
+        """
+        await self.known_repositories.refresh()
+        expected = self.known_repositories.get_expected_protection(location)
+        return await self.run(location, lambda: call(_open_shared_repository(location, expected)))
+
+
+Result = TypeVar("Result")
+
+
+class SnapshotOrigin(NamedTuple):
+    """What the coordinator adds to the draft of a manifest: who started the backup, and when the snapshot was taken."""
+
+    policy: str = ""
+    manual_run: bool = False
+    # Calendar time in Unix milliseconds; 0: unknown. The draft has log time, which stays ahead after wrong clocks.
+    taken_ms: int = 0
+    # The fields of the manifest that say to which history it belongs.
+    history: Mapping[str, object] = {}
+
+
+class Repositories:
+    """The snapshots in repositories.
+
+    Args:
+        threads: runs calls to repositories, except for those that a running backup makes.
+        load_policies: returns the cluster's policies, which become part of the manifests.
+    """
+
+    def __init__(
+        self,
+        threads: RepositoryThreads,
+        load_policies: Callable[[], Awaitable[list[PolicyDocument]]] | None = None,
+    ) -> None:
+        self._threads = threads
+        self.known_repositories = threads.known_repositories
+        # Many slow calls of clients must not make a backup fail. So backups have threads of their own.
+        self._backup_threads = BackgroundThreads()
+        self._load_policies = load_policies
+        # A configuration may have more repositories than there are threads.
+        self._status_slots = asyncio.Semaphore(MAX_THREADS // 2)
+        # Called after an administrator has accepted a repository.
+        self.on_accepted: Callable[[], None] = lambda: None
+
+    async def check_writable(self, location: str, *, create: bool = True) -> None:
+        """Check that a repository is the known one and is writable. The cluster remembers a new repository.
+
+        With `create`, a missing repository is created, with at least the protection that the cluster expects there.
+
+        Raises:
+            RepositoryMissing: it does not exist, and `create` is not set or it must be encrypted.
+            RepositoryChanged, RepositoryNotEncrypted: it lacks the expected protection.
+            RepositoryUnusable, RepositoryFull: it is not writable.
+        """
+        await self.known_repositories.load()
+        expected = self.known_repositories.get_expected_protection(location)
+
+        def open_and_check() -> tuple[Protection, bool]:
+            try:
+                repository, created = _open_shared_repository(location, expected), False
+            except RepositoryMissing:
+                if not create or (expected.id and expected.encrypted):
+                    raise build_lost_repository_error(location, expected) from None
+                repository, created = _open_shared_repository(location, expected._replace(id=""), create=True), True
+            repository.objects.check_writable()
+            return repository.protection, created
+
+        actual, created = await self._backup_threads.run(location, open_and_check)
+        await self.known_repositories.store_protection(location, actual, replace=created)
+
+    async def get_status(self, name: str, location: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
+        """Return the expected and the actual protection of a repository, and the error if it is refused.
+
+        `sources` are the repositories whose copies it gets. If it is missing, the remedy has their locks.
+        """
+        expected = self.known_repositories.get_expected_protection(location)
+        status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
+        try:
+            try:
+                async with self._status_slots, asyncio.timeout(_STATUS_TIMEOUT_S):
+                    actual = await self._threads.run(
+                        location, lambda: _open_shared_repository(location, ANY_PROTECTION).protection
+                    )
+            except TimeoutError:
+                detail = f"it did not answer within {_STATUS_TIMEOUT_S:g} s"
+                raise RepositoryUnusable(repository=location, detail=detail) from None
+            except RepositoryMissing:
+                if expected.id:
+                    raise build_lost_repository_error(location, expected) from None
+                repository_address = parse_repository_address(location)
+                status.expected.encrypted |= needs_encryption(repository_address)
+                lock_days = max(
+                    self.known_repositories.get_expected_protection(address).lock_days
+                    for address in (location, *sources)
+                )
+                raise build_missing_repository_error(
+                    repository_address, expected._replace(lock_days=lock_days)
+                ) from None
+            status.actual.CopyFrom(actual.to_message())
+            check_protection(parse_repository_address(location), actual, expected)
+        except QuiesceError as error:
+            status.error_reason = error.reason()
+            status.error_fields.update(error.fields)
+        return status
+
+    async def accept_repository(self, location: str, actual: Protection) -> None:
+        """Make the cluster remember the repository that is at an address now.
+
+        Raises:
+            RepositoryChanged: its protection is not `actual`.
+            RepositoryUnusable: the coordinator cannot open it.
+        """
+        await self._threads.run(location, lambda: _open_shared_repository(location, actual))
+        await self.known_repositories.store_protection(location, actual, accept=True)
+        self.on_accepted()
+
+    async def publish_snapshot(
+        self,
+        location: str,
+        draft: bytes,
+        epoch: int,
+        impact: Mapping[str, Any],
+        replica_content_ids: Mapping[int, str],
+        origin: SnapshotOrigin = SnapshotOrigin(),  # noqa: B008 - it is immutable
+    ) -> None:
+        """Complete a worker's draft, and write the manifest to the repository.
+
+        Raises:
+            LeaseLost: the draft was made under another epoch.
+            SnapshotExists, SnapshotObjectGone, RepositoryFull, RepositoryUnusable: the manifest was not written.
+        """
+        policies = await self._try_load_policies()
+        expected, repositories = (
+            self.known_repositories.get_expected_protection(location),
+            self.known_repositories.to_manifest_documents(),
+        )
+
+        def write_manifest() -> None:
+            manifest = msgspec.structs.replace(decode_draft(draft), **origin.history)
+            if manifest.log_position.epoch != epoch:
+                raise LeaseLost(epoch=manifest.log_position.epoch)
+            position = manifest.log_position
+            content_ids = {str(node): content_id for node, content_id in replica_content_ids.items()}
+            manifest = msgspec.structs.replace(manifest, repositories=repositories)
+            _open_shared_repository(location, expected).publish_manifest(
+                msgspec.structs.replace(
+                    manifest,
+                    log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
+                    impact=dict(impact),
+                    replica_content_ids=content_ids or None,
+                    policy=origin.policy,
+                    manual_run=origin.manual_run,
+                    policies=policies,
+                )
+            )
+
+        await self._backup_threads.run(location, write_manifest)
+
+    async def _try_load_policies(self) -> list[PolicyDocument] | None:
+        if self._load_policies is None:
+            return None
+        try:
+            return await self._load_policies()
+        except QuiesceError as error:
+            # A snapshot without the policies is better than none.
+            log.warning("the snapshot is published without the policies", error=error.message())
+            return None
+
+    async def withdraw_snapshot(self, location: str, snapshot_id: str, reason: str) -> bool:
+        """Make sure that a snapshot will never be published. Return False if it is published already.
+
+        Raises:
+            RepositoryFull, RepositoryUnusable: it is unknown whether the snapshot is published.
+        """
+        expected = self.known_repositories.get_expected_protection(location)
+        return await self._backup_threads.run(
+            location, lambda: _open_shared_repository(location, expected).withdraw_snapshot(snapshot_id, reason)
+        )
+
+    async def list_snapshots(self, location: str) -> list[snapshot_pb2.SnapshotSummary]:
+        """Return the snapshots, oldest first. Those with a damaged manifest come before them."""
+
+        def warn_damaged_drill(damage: DamagedObject) -> None:
+            log.warning("the record of a restore drill cannot be read", error=damage.message())
+
+        return await self._threads.run_with_repository(
+            location, lambda repository: summarise_all_snapshots(repository, warn_damaged_drill)
+        )
+
+    async def get_snapshot_details(
+        self, location: str, snapshot_id: str, cluster_id: str = ""
+    ) -> snapshot_pb2.SnapshotDetails:
+        """Return a snapshot with its manifest; see `Repository.find_snapshot`."""
+
+        def read_details(repository: Repository) -> snapshot_pb2.SnapshotDetails:
+            resolved_id = repository.find_snapshot(snapshot_id, cluster_id).snapshot_id
+            manifest, data = repository.read_manifest_bytes(resolved_id)
+            [summary] = summarise_snapshots(repository, [manifest])
+            return snapshot_pb2.SnapshotDetails(summary=summary, manifest=data)
+
+        return await self._threads.run_with_repository(location, read_details)
+
+    async def find_manifest(self, location: str, snapshot_id: str) -> Manifest:
+        """Return the manifest of a snapshot; see `Repository.find_snapshot`."""
+        return await self._threads.run_with_repository(
+            location, lambda repository: repository.find_snapshot(snapshot_id)
+        )
+
+    async def read_protection(self, location: str) -> RepositoryProtection:
+        """Check a repository, and return its protection. A node that restores from it must find the same."""
+        return await self._threads.run_with_repository(location, lambda repository: repository.protection.to_message())
+
+    async def read_lock_days(self, location: str) -> int:
+        """Return for how many days a repository locks its snapshots. 0: for none, or it cannot be read now."""
+        try:
+            async with asyncio.timeout(_LOCK_DAYS_TIMEOUT_S):
+                return await self._threads.run_with_repository(
+                    location, lambda repository: repository.locking.days if repository.locking else 0
+                )
+        except (QuiesceError, TimeoutError):
+            return 0
+
+    async def put_drill_record(self, location: str, record: DrillRecord) -> None:
+        """Store the record of a drill beside its snapshot.
+
+        Raises:
+            RepositoryFull, RepositoryUnusable: it was not written.
+        """
+        await self._threads.run_with_repository(location, lambda repository: put_drill_record(repository, record))
+
+    async def verify_snapshot(
+        self, location: str, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]
+    ) -> None:
+        """Check every object of a snapshot. `on_progress` is called on the working thread, and may raise an error to stop.
+
+        Raises:
+            DamagedObject: the first damaged object.
+        """
+
+        def pin_and_verify(repository: Repository) -> None:
+            resolved_id = repository.find_snapshot(snapshot_id).snapshot_id
+            with pin_while_reading(repository, resolved_id, "it is being checked", on_pin_failure=_warn_unpinned):
+                verify_snapshot(repository, resolved_id, on_progress)
+
+        await self._threads.run_with_repository(location, pin_and_verify)
+
+    @contextlib.asynccontextmanager
+    async def pin_temporarily(self, location: str, snapshot_id: str, reason: str) -> AsyncIterator[None]:
+        """Protect a snapshot from removal while the block runs.
+
+        Raises:
+            UnknownSnapshot, SnapshotBeingRemoved: it cannot be protected.
+        """
+        pin = contextlib.ExitStack()
+        pin_task = asyncio.ensure_future(
+            self._threads.run_with_repository(
+                location,
+                lambda repository: pin.enter_context(
+                    pin_while_reading(repository, snapshot_id, reason, on_pin_failure=_warn_unpinned)
+                ),
+            )
+        )
+        try:
+            await asyncio.shield(pin_task)
+        except asyncio.CancelledError:
+            # The thread will still create the pin, so remove it afterwards.
+            pin_task.add_done_callback(lambda _: threading.Thread(target=pin.close, daemon=True).start())
+            raise
+        try:
+            yield
+        finally:
+            try:
+                await self._threads.run(location, pin.close)
+            except RepositoryBusy:
+                # The pin must not stay because of other calls.
+                threading.Thread(target=pin.close, daemon=True).start()
+
+
+def decode_draft(draft: bytes) -> Manifest:
+    """Return the manifest in a worker's draft. Raises QuiesceError if the draft is malformed."""
+    try:
+        return decode_manifest(draft)
+    except MalformedObject as error:
+        raise QuiesceError(detail=f"the worker sent an invalid manifest: {error}") from error
+
+
+def build_lost_repository_error(location: str, expected: Protection) -> RepositoryMissing:
+    """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
+    detail = (
+        "this cluster has used a repository there. If a file system is not mounted, mount it. To begin a new "
+        f"repository, run `{format_init_command(parse_repository_address(location), expected)}`, and then "
+        f"`quiesce repository accept {shlex.quote(location)}`"
+    )
+    if expected.id and expected.lock_days:
+        detail += ". Its locked snapshots can still be read with `--as-of` and a time before the loss"
+    return RepositoryMissing(repository=location, detail=detail)
+
+
+def _open_shared_repository(location: str, expected: Protection, *, create: bool = False) -> Repository:
+    """Open a repository. Raises UnsupportedAddress if its address has another meaning on other machines."""
+    return open_repository(resolve_shared_repository(location), create=create, expected=expected)
+
+
+def _warn_unpinned(error: QuiesceError) -> None:
+    log.warning("a snapshot is read without a pin", error=error.message())
+
+
+def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
+    """Return the address of a repository that a request or a policy names.
+
+    Callers cannot make this process, or a node, open another place than those in the configuration.
+
+    Args:
+        repository: the name. Empty: the default repository. The address of a repository also counts as its name,
+            because answers contain it, and so do the policies of older versions.
+        repositories: the addresses in the configuration, by name.
+
+    Raises:
+        UnknownRepository: the configuration does not name it.
+    """
+    name = repository or DEFAULT_REPOSITORY
+    if name in repositories:
+        return repositories[name]
+    if name in repositories.values():
+        return name
+    raise UnknownRepository(repository=name, known=", ".join(repositories) or "none")
+
+
+def require_snapshot_id(snapshot_id: str) -> str:
+    """Return the snapshot id in a request. Raises InvalidRequest if it is empty."""
+    if not snapshot_id:
+        raise InvalidRequest(detail="the snapshot id is missing; use `latest` for the newest snapshot")
+    return snapshot_id

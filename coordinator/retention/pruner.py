@@ -1,0 +1,463 @@
+"""Applies the retention rules of policies after each successful run and once a day.
+
+Each step removes one snapshot, and may be repeated after a crash. No state is kept between steps: the contents of the
+repository show what remains to be done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+import structlog
+
+from coordinator.backup.lineage import HistoryDecisions
+from coordinator.repositories.access import RepositoryThreads
+from coordinator.retention.planning import RetentionCandidate, SnapshotDecision, plan_retention
+from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKind
+from coordinator.schedule.scheduler import PolicyStore, run_periodically
+from quiesce.errors import QuiesceError, RepositoryMissing, UnknownRepository, wrap_errors_after_change
+from quiesce.text import DAY_MS
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.repository import Repository
+from quiesce_core.repository.garbage import CollectionResult, collect_garbage
+from quiesce_core.repository.removal import (
+    RemovalContext,
+    build_min_redundancy_check,
+    copy_pins,
+    read_pin_reasons,
+    remove_snapshot,
+    select_intact_snapshots,
+)
+from quiesce_core.repository.summary import read_verified_times
+from quiesce_core.snapshot import Manifest
+
+log = structlog.get_logger("retention")
+# The id of the snapshot that the next run will make.
+_UPCOMING_SNAPSHOT_ID = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotOwner:
+    """The owner of snapshots: a policy of a cluster.
+
+    Its rules do not apply to other snapshots in the same repository, unless an operator has handed them over.
+    """
+
+    cluster_id: str
+    policy: str
+    rules: RetentionSettings
+    decisions: HistoryDecisions = field(default_factory=HistoryDecisions)
+
+    def owns_snapshot(self, manifest: Manifest) -> bool:
+        """Return whether a run of this policy made the snapshot, in this cluster or in one that has handed it over."""
+        if manifest.policy != self.policy or manifest.snapshot_id in self.decisions.abandoned_snapshots:
+            return False
+        handed_over = manifest.log_position.index <= self.decisions.handed_over.get(manifest.cluster_id, -1)
+        return manifest.cluster_id == self.cluster_id or handed_over
+
+
+@dataclass(frozen=True, slots=True)
+class CopyConstraints:
+    """What the other repositories of a policy mean for the retention in one of them."""
+
+    # For the first repository: up to which log index the snapshots are copied, by the name of each target.
+    copied_indexes: Mapping[str, int] = field(default_factory=dict)
+    # For a repository of copies: the reasons of the pins in the first repository, by snapshot id.
+    pins: Mapping[str, str] = field(default_factory=dict)
+
+    def find_pending_copies(self, manifest: Manifest) -> tuple[str, ...]:
+        """Return the names of the repositories that still wait for a copy of a snapshot."""
+        return tuple(name for name, index in self.copied_indexes.items() if index < manifest.log_position.index)
+
+
+class StillRetained(Exception):
+    """The rules now keep a snapshot that was to be removed, because other snapshots are gone."""
+
+
+def plan_repository_retention(
+    repository: Repository,
+    owner: SnapshotOwner,
+    constraints: CopyConstraints,
+    now_ms: int,
+    upcoming: RetentionCandidate | None = None,
+) -> list[SnapshotDecision]:
+    """Return a decision for each snapshot of the policy, newest first. `upcoming` is one that does not exist yet."""
+    # Skip unreadable manifests. Their snapshots may belong to another policy.
+    manifests = repository.list_snapshots(lambda _: None)
+    return _plan_from_manifests(
+        repository, owner, constraints, manifests, read_pin_reasons(repository, now_ms), now_ms, upcoming
+    )
+
+
+def _plan_from_manifests(
+    repository: Repository,
+    owner: SnapshotOwner,
+    constraints: CopyConstraints,
+    manifests: list[Manifest],
+    pins: dict[str, str],
+    now_ms: int,
+    upcoming: RetentionCandidate | None = None,
+) -> list[SnapshotDecision]:
+    own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
+    intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, own_manifests)}
+    verified = read_verified_times(repository, intact_ids)
+    snapshots = [
+        RetentionCandidate(
+            manifest.snapshot_id,
+            manifest.log_position.time_ms,
+            verified.get(manifest.snapshot_id, 0),
+            intact=manifest.snapshot_id in intact_ids,
+            databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
+            log_index=manifest.log_position.index if manifest.cluster_id == owner.cluster_id else 0,
+            manual=manifest.manual_run,
+            pending_copies=constraints.find_pending_copies(manifest) if manifest.cluster_id == owner.cluster_id else (),
+        )
+        for manifest in own_manifests
+    ]
+    return plan_retention(
+        [*snapshots, upcoming] if upcoming else snapshots, owner.rules, {**constraints.pins, **pins}, now_ms
+    )
+
+
+def remove_expired_snapshot(
+    repository: Repository,
+    owner: SnapshotOwner,
+    constraints: CopyConstraints,
+    snapshot_id: str,
+    kept_ids: Collection[str],
+    now_ms: int,
+) -> bool:
+    """Remove a snapshot if the rules still allow it. Return False if it does not exist any longer.
+
+    Only the snapshots that the plan keeps, `kept_ids`, may replace it. So a long plan does not read all manifests again
+    for each removal.
+
+    Raises:
+        StillRetained: the rules keep the snapshot now.
+        LastSnapshot, SnapshotPinned: too few snapshots would be left, or the snapshot is in use.
+    """
+    check_minimum = build_min_redundancy_check(repository, owner.rules.minimum, owner.owns_snapshot)
+
+    def check_still_expired(state: RemovalContext) -> None:
+        if state.target is None or not owner.owns_snapshot(state.target):
+            raise StillRetained("its manifest cannot be read, or is not that of a run of the policy")
+        decisions = _plan_from_manifests(
+            repository, owner, constraints, [*state.remaining, state.target], state.pins, now_ms
+        )
+        for decision in decisions:
+            if decision.snapshot_id == snapshot_id and decision.keep:
+                raise StillRetained(", ".join(decision.reasons))
+        check_minimum(state)
+
+    return remove_snapshot(repository, snapshot_id, check_still_expired, now_ms=now_ms, other_ids=kept_ids)
+
+
+CHECK_INTERVAL_S = 60.0
+# A policy's history is short, so it lists this many removals. The log has all of them.
+_MAX_LISTED_REMOVALS = 10
+# A second site that hangs must not make `quiesce snapshots pin` fail.
+_COPY_PINS_TIMEOUT_S = 3.0
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class PruneResult:
+    """The decisions, the removed snapshots, and the reasons why others could not be removed."""
+
+    decisions: list[SnapshotDecision]
+    removed: list[str]
+    refused: dict[str, str]
+
+
+class Pruner:
+    """Removes snapshots that no rule keeps, and objects that no snapshot needs.
+
+    Args:
+        policies: the policies of the cluster.
+        cluster_id: returns the cluster's id, or None before the cluster was reached.
+        load_decisions: returns what operators have decided about snapshots of other histories.
+        threads: runs calls to repositories.
+        clock: returns Unix milliseconds.
+        cluster_clock: returns the Unix milliseconds that the clocks of most nodes have reached; 0: unknown.
+        locate: returns the path of a repository that a policy names.
+        default_repository: the coordinator's default repository; empty: none.
+        grace_ms: how long an object must be unused before it is removed.
+    """
+
+    def __init__(
+        self,
+        *,
+        policies: PolicyStore,
+        cluster_id: Callable[[], str | None],
+        load_decisions: Callable[[], Awaitable[HistoryDecisions]],
+        threads: RepositoryThreads,
+        clock: Callable[[], int],
+        cluster_clock: Callable[[], Awaitable[int]],
+        locate: Callable[[str], str],
+        default_repository: str,
+        grace_ms: int,
+    ) -> None:
+        self._policies = policies
+        self._cluster_id = cluster_id
+        self._load_decisions = load_decisions
+        self.threads = threads
+        self._clock = clock
+        self._cluster_clock = cluster_clock
+        self._locate = locate
+        self._default_repository = default_repository
+        self.grace_ms = grace_ms
+        self._collected_at_ms: dict[str, int] = {}
+        self._wake_event = asyncio.Event()
+
+    def wake(self) -> None:
+        """Check all policies now: a run has succeeded."""
+        self._wake_event.set()
+
+    async def run(self, ready: asyncio.Event) -> None:
+        """Check the policies regularly until cancelled."""
+        await ready.wait()
+        await run_periodically(
+            self.run_due_retention, self._wake_event, retry_s=CHECK_INTERVAL_S, on_error=_log_retention_failure
+        )
+
+    async def run_due_retention(self) -> float:
+        """Apply all rules that are due. Return the seconds until the next check.
+
+        A repository that fails does not affect the others.
+
+        Raises:
+            QuiesceError: the cluster does not answer.
+        """
+        locations = {self._default_repository} if self._default_repository else set()
+        for entry in await self._policies.list_policies():
+            policy = entry.value
+            if policy.paused:
+                # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
+                continue
+            for repository in policy.retention_repositories:
+                with contextlib.suppress(QuiesceError):
+                    locations.add(self._locate(repository))
+            if policy.is_retention_due(self._clock()):
+                try:
+                    await self.apply_retention(policy.spec.name)
+                except QuiesceError as error:
+                    if isinstance(error, RepositoryMissing) and not policy.backups.last_success_ms:
+                        continue  # the first backup creates it
+                    log.warning("retention failed", policy=policy.spec.name, error=error.message())
+                    await self._add_policy_events(policy.spec.name, [f"retention failed: {error.message()}"])
+        for location in sorted(locations):
+            # This is also true if the clock was set back.
+            if not 0 <= self._clock() - self._collected_at_ms.get(location, -DAY_MS) < DAY_MS:
+                try:
+                    await self.collect_garbage(location)
+                except QuiesceError as error:
+                    log.warning("removal of unused objects failed", repository=location, error=error.message())
+        return CHECK_INTERVAL_S
+
+    async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[SnapshotDecision]:
+        """Return what the rules of a policy decide now, for all its repositories. Raises UnknownPolicy.
+
+        With `after_next_run`, it is what they will decide after the next scheduled backup.
+        """
+        policy = (await self._policies.find_policy(policy_name)).value
+        now_ms = await self._read_retention_clock_ms()
+        upcoming = None
+        if after_next_run and (next_ms := policy.compute_next_run_ms(RunKind.BACKUP, now_ms)):
+            databases = frozenset(policy.spec.databases) or None
+            now_ms, upcoming = (
+                next_ms,
+                RetentionCandidate(_UPCOMING_SNAPSHOT_ID, next_ms, databases=databases, log_index=sys.maxsize),
+            )
+        decisions: list[SnapshotDecision] = []
+        for repository in policy.retention_repositories:
+            decisions += await self._plan_repository(self._locate(repository), policy, now_ms, upcoming)
+        return [decision for decision in decisions if decision.snapshot_id != _UPCOMING_SNAPSHOT_ID]
+
+    async def explain_snapshot(self, policy_name: str, location: str, manifest: Manifest) -> SnapshotDecision | None:
+        """Return what the rules of a policy decide about a snapshot; None if it is not one of the policy.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
+        policy = (await self._policies.find_policy(policy_name)).value
+        if not (await self._build_owner(policy)).owns_snapshot(manifest):
+            return None
+        decisions = await self._plan_repository(location, policy, await self._read_retention_clock_ms())
+        return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
+
+    async def _plan_repository(
+        self, location: str, policy: BackupPolicy, now_ms: int, upcoming: RetentionCandidate | None = None
+    ) -> list[SnapshotDecision]:
+        owner, constraints = (
+            await self._build_owner(policy),
+            await self._load_copy_constraints(location, policy, now_ms),
+        )
+        return await self.threads.run_with_repository(
+            location, lambda repository: plan_repository_retention(repository, owner, constraints, now_ms, upcoming)
+        )
+
+    async def _load_copy_constraints(self, location: str, policy: BackupPolicy, now_ms: int) -> CopyConstraints:
+        """Return what retention at `location` must respect. No copy is deleted while the first repository fails."""
+        primary, *targets = policy.spec.repository_names
+        if location == self._locate(primary):
+            return CopyConstraints({name or DEFAULT_REPOSITORY: policy.get_copy_state(name).index for name in targets})
+        return CopyConstraints(
+            pins=await self.threads.run_with_repository(
+                self._locate(primary), lambda source: read_pin_reasons(source, now_ms)
+            )
+        )
+
+    async def copy_pins(self, location: str) -> None:
+        """Copy the pins of a repository to the repositories with its copies, if they answer quickly.
+
+        Retention does the same before it deletes a copy, so a failure is only logged.
+        """
+        try:
+            async with asyncio.timeout(_COPY_PINS_TIMEOUT_S):
+                for target in sorted(
+                    {target for source, target in await self.list_copy_routes() if source == location}
+                ):
+                    await self._copy_pins_to_target(location, target)
+        except (QuiesceError, TimeoutError) as error:
+            log.warning("pins are not copied yet", repository=location, error=repr(error))
+
+    async def _copy_pins_to_target(self, source: str, target: str) -> None:
+        now_ms, original = self._clock(), await self.threads.run_with_repository(source, lambda repository: repository)
+        await self.threads.run_with_repository(target, lambda repository: copy_pins(original, repository, now_ms))
+
+    async def list_copy_routes(self) -> set[tuple[str, str]]:
+        """Return the addresses (source, target) between which policies copy their snapshots."""
+        routes = set[tuple[str, str]]()
+        for entry in await self._policies.list_policies():
+            primary, *targets = entry.value.spec.repository_names
+            for target in targets:
+                with contextlib.suppress(UnknownRepository):
+                    routes.add((self._locate(primary), self._locate(target)))
+        return routes
+
+    async def _read_retention_clock_ms(self) -> int:
+        """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
+        return min(await self._cluster_clock() or sys.maxsize, self._clock())
+
+    async def apply_retention(self, policy_name: str) -> PruneResult:
+        """Remove the snapshots that no rule of a policy keeps, in all its repositories. Raises UnknownPolicy."""
+        policy = (await self._policies.find_policy(policy_name)).value
+        started_ms, now_ms = self._clock(), await self._read_retention_clock_ms()
+        result, pruned_locations = PruneResult([], [], {}), []
+        last_error: QuiesceError | None = None
+        for repository in policy.retention_repositories:
+            removed_before = len(result.removed)
+            try:
+                await self._prune_repository(self._locate(repository), policy, now_ms, result)
+            except QuiesceError as error:
+                # Continue with the other repositories, and raise the error at the end.
+                last_error = error
+            if len(result.removed) > removed_before:
+                pruned_locations.append(self._locate(repository))
+        warnings = {decision.snapshot_id: decision.reasons[1:] for decision in result.decisions if not decision.keep}
+        lines = [
+            "; ".join((f"snapshot {snapshot_id} deleted: no rule keeps it", *warnings[snapshot_id]))
+            for snapshot_id in result.removed[:_MAX_LISTED_REMOVALS]
+        ]
+        if len(result.removed) > _MAX_LISTED_REMOVALS:
+            lines.append(f"and {len(result.removed) - _MAX_LISTED_REMOVALS} more snapshots were deleted")
+        lines += [
+            f"snapshot {snapshot_id} was not deleted: {reason}" for snapshot_id, reason in result.refused.items()
+        ][:_MAX_LISTED_REMOVALS]
+        with wrap_errors_after_change("Snapshots were deleted", happened=bool(result.removed)):
+            await self._add_policy_events(policy_name, lines)
+            if last_error is None:
+                # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
+                await self._policies.update_policy(
+                    policy_name,
+                    lambda current: (
+                        replace(current, retained_ms=started_ms) if current.copies == policy.copies else current
+                    ),
+                )
+        for location in pruned_locations:
+            with contextlib.suppress(QuiesceError):
+                await self.collect_garbage(location)
+        if last_error is not None:
+            raise last_error
+        return result
+
+    async def _prune_repository(self, location: str, policy: BackupPolicy, now_ms: int, result: PruneResult) -> None:
+        if location != (primary := self._locate(policy.spec.repository_names[0])):
+            await self._copy_pins_to_target(primary, location)
+        decisions = await self._plan_repository(location, policy, now_ms)
+        result.decisions.extend(decisions)
+        kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
+        # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
+        for decision in reversed(decisions):
+            action = "keep" if decision.keep else "remove"
+            log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
+            if not decision.keep:
+                await self._prune_snapshot(location, policy, decision.snapshot_id, kept_ids, now_ms, result)
+
+    async def _prune_snapshot(
+        self,
+        location: str,
+        policy: BackupPolicy,
+        snapshot_id: str,
+        kept_ids: list[str],
+        now_ms: int,
+        result: PruneResult,
+    ) -> None:
+        try:
+            owner, constraints = (
+                await self._build_owner(policy),
+                await self._load_copy_constraints(location, policy, now_ms),
+            )
+            if await self.threads.run_with_repository(
+                location,
+                lambda repository: remove_expired_snapshot(
+                    repository, owner, constraints, snapshot_id, kept_ids, now_ms
+                ),
+            ):
+                result.removed.append(snapshot_id)
+        except StillRetained as refusal:
+            result.refused[snapshot_id] = str(refusal)
+        except QuiesceError as error:
+            result.refused[snapshot_id] = error.message()
+        if snapshot_id in result.refused:
+            log.warning("snapshot not deleted", snapshot=snapshot_id, why=result.refused[snapshot_id])
+
+    async def collect_garbage(
+        self, location: str, *, grace_ms: int | None = None, dry_run: bool = False
+    ) -> CollectionResult:
+        """Record unused objects of a repository, and remove those that were recorded a grace time ago."""
+        now_ms, effective_grace_ms = self._clock(), self.grace_ms if grace_ms is None else grace_ms
+        result = await self.threads.run_with_repository(
+            location,
+            lambda repository: collect_garbage(repository, now_ms, grace_ms=effective_grace_ms, dry_run=dry_run),
+        )
+        if not dry_run:
+            self._collected_at_ms[location] = now_ms
+            log.info(
+                "garbage", repository=location, removed=len(result.removed), bytes=result.removed_bytes,
+                waiting=result.waiting, superseded=result.superseded,
+            )  # fmt: skip
+        return result
+
+    async def _build_owner(self, policy: BackupPolicy) -> SnapshotOwner:
+        return SnapshotOwner(
+            self._cluster_id() or "", policy.spec.name, policy.spec.rules, await self._load_decisions()
+        )
+
+    async def _add_policy_events(self, policy_name: str, lines: list[str]) -> None:
+        def append_events(policy: BackupPolicy) -> BackupPolicy:
+            for line in lines:
+                policy = policy.with_event(self._clock(), line)
+            return policy
+
+        if lines:
+            await self._policies.update_policy(policy_name, append_events)
+
+
+def _log_retention_failure(error: QuiesceError) -> None:
+    log.warning("retention cannot run", error=error.message())

@@ -1,0 +1,1 @@
+"""Published snapshots: their gRPC services, and their copies in other repositories."""

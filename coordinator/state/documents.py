@@ -1,0 +1,198 @@
+"""Documents of one class in the system database. A write fails if another process has changed the document since.
+
+All state of the coordinator is stored there, so another coordinator can continue after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, TypeAlias, TypeVar
+
+import msgspec
+import structlog
+
+from quiesce import records
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    DatabaseExists,
+    InvalidSchemaChange,
+    OutcomeUnknown,
+    QuiesceError,
+    StaleVersion,
+    UnknownClass,
+    UnknownDatabase,
+    wrap_errors_after_change,
+)
+from quiesce.records import RID
+from quiesce.v1.record_pb2 import Operation
+from quiesce_core.schema.system import SYSTEM, build_document_class_changes
+
+log = structlog.get_logger()
+
+Value = TypeVar("Value")
+_LOST_WRITE = "A write got no answer, and may have been applied"
+
+
+@dataclass(slots=True)
+class StoredDocument(Generic[Value]):
+    """A document: its record id, the last version read, and the decoded value."""
+
+    rid: RID
+    version: int
+    value: Value
+    # A value whose write got no answer, so it may or may not be stored.
+    unconfirmed_value: Value | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DocumentClass(Generic[Value]):
+    """A class of documents.
+
+    Args:
+        name: the name of the class.
+        key: the field with unique values.
+        encode: returns the fields of a document.
+        decode: returns the value of a document. Raises QuiesceError, KeyError, TypeError or ValueError if it is
+            malformed.
+    """
+
+    name: str
+    key: str
+    encode: Callable[[Value], dict[str, Any]]
+    decode: Callable[[Mapping[str, Any]], Value]
+
+
+def define_json_class(
+    name: str, type_: type[Value], get_key: Callable[[Value], str], *, key: str = "id"
+) -> DocumentClass[Value]:
+    """Return a class whose documents contain the key, and the whole value as JSON in the field `name.lower()`.
+
+    Coordinators of different versions read each other's documents: unknown fields are ignored, and missing fields get
+    their defaults.
+    """
+    field = name.lower()
+    return DocumentClass(
+        name,
+        key,
+        encode=lambda value: {key: get_key(value), field: msgspec.json.encode(value).decode()},
+        decode=lambda document: msgspec.json.decode(str(document[field]), type=type_),
+    )
+
+
+# The store of a second document, that document, and its new value. Both documents change in one transaction.
+JointUpdate: TypeAlias = "tuple[DocumentStore[Value], StoredDocument[Value], Value]"
+
+
+class DocumentStore(Generic[Value]):
+    """Reads and writes the documents of one class."""
+
+    def __init__(self, client: AsyncClient, document_class: DocumentClass[Value]) -> None:
+        self._client = client
+        self._class = document_class
+
+    async def ensure_class(self) -> None:
+        """Create the database and the class if they are missing. Several coordinators may do this at the same time."""
+        await _ensure_class(self._client, self._class.name, key=self._class.key)
+
+    async def create(self, value: Value, *, joint_update: JointUpdate[Any] | None = None) -> StoredDocument[Value]:
+        """Write a new document. `joint_update` changes another document in the same transaction.
+
+        Raises:
+            DuplicateKey: a document with this key exists.
+            StaleVersion, UnknownRecord: the other document was changed or removed.
+        """
+        operations = [records.create(self._encode_document(value), class_name=self._class.name)]
+        if joint_update is not None:
+            store, other_entry, other_value = joint_update
+            operations.append(store.build_update(other_entry, other_value))
+        try:
+            written = await self._client.write(SYSTEM, operations)
+        except OutcomeUnknown:
+            # If the document was written, return it. Otherwise a job would exist that no coordinator runs.
+            with wrap_errors_after_change(_LOST_WRITE):
+                entries = await self.load_all()
+            for entry in entries:
+                if entry.value == value:
+                    return entry
+            raise
+        if joint_update is not None:
+            other_entry.version, other_entry.value = written[1].version, other_value
+        return StoredDocument(written[0].rid, written[0].version, value)
+
+    def build_update(self, entry: StoredDocument[Value], value: Value) -> Operation:
+        """Return the operation that updates a document if its version has not changed."""
+        return records.update(entry.rid, self._encode_document(value), expected_version=entry.version)
+
+    async def compare_and_set(self, entry: StoredDocument[Value], value: Value) -> None:
+        """Write a new value if the document has not changed since it was read.
+
+        Raises:
+            StaleVersion, UnknownRecord: another process has changed or removed the document.
+        """
+        try:
+            version = (await self._client.write(SYSTEM, [self.build_update(entry, value)]))[0].version
+        except (OutcomeUnknown, StaleVersion) as error:
+            # The stored value may come from this write, or from an earlier write that got no answer.
+            unconfirmed_value = entry.unconfirmed_value
+            if isinstance(error, OutcomeUnknown):
+                entry.unconfirmed_value = value
+            with wrap_errors_after_change(_LOST_WRITE, happened=isinstance(error, OutcomeUnknown)):
+                record = (await self._client.get(SYSTEM, [entry.rid])).get(entry.rid)
+            if record is None or (stored_value := self._class.decode(record.document())) not in (
+                value,
+                unconfirmed_value,
+            ):
+                raise
+            version = record.version
+            if stored_value != value:
+                entry.version, entry.value, entry.unconfirmed_value = version, stored_value, None
+                await self.compare_and_set(entry, value)
+                return
+        entry.version, entry.value, entry.unconfirmed_value = version, value, None
+
+    async def remove(self, entry: StoredDocument[Value]) -> None:
+        """Remove a document if it has not changed since it was read.
+
+        Raises:
+            StaleVersion, UnknownRecord: another process has changed or removed the document.
+        """
+        await self._client.write(SYSTEM, [records.delete(entry.rid, expected_version=entry.version)])
+
+    async def load_all(self) -> list[StoredDocument[Value]]:
+        """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
+        entries = []
+        try:
+            async for record in self._client.scan(SYSTEM, class_name=self._class.name):
+                try:
+                    entries.append(StoredDocument(record.rid, record.version, self._class.decode(record.document())))
+                except (QuiesceError, KeyError, TypeError, ValueError) as error:
+                    log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
+        except (UnknownDatabase, UnknownClass):
+            return []
+        return entries
+
+    def _encode_document(self, value: Value) -> dict[str, Any]:
+        return {"@class": self._class.name, **self._class.encode(value)}
+
+
+async def _ensure_class(client: AsyncClient, name: str, *, key: str) -> None:
+    """Create the system database, and a class with the unique field `key`, if they are missing.
+
+    Several coordinators may do this at the same time.
+    """
+    try:
+        database = await client.database(SYSTEM)
+    except UnknownDatabase:
+        try:
+            database = await client.create_database(SYSTEM)
+        except DatabaseExists:
+            database = await client.database(SYSTEM)
+    if any(existing.name == name for existing in database.classes):
+        return
+    try:
+        await client.alter_schema(SYSTEM, build_document_class_changes(name, key))
+    except InvalidSchemaChange:
+        database = await client.database(SYSTEM)
+        if not any(existing.name == name for existing in database.classes):
+            raise

@@ -1,0 +1,150 @@
+"""What reads, writes and scans of records return.
+
+Each object has the log index of its answer in `log_index`. A scan can continue on another node after a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
+from typing import NamedTuple, Self
+
+from quiesce.client.calls import CallDispatcher, Idempotency, is_outcome_ambiguous
+from quiesce.errors import QuiesceError
+from quiesce.records import RID, Record
+from quiesce.v1 import record_pb2
+from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
+
+
+class GetResult(dict[RID, Record]):
+    """Records by their ids, as of the log index `log_index`."""
+
+    def __init__(self, log_index: int, records: Iterable[Record]) -> None:
+        super().__init__((record.rid, record) for record in records)
+        self.log_index = log_index
+
+
+class Matches(list[Record]):
+    """The records found under one key of an index."""
+
+    def __init__(self, match: record_pb2.LookupMatch) -> None:
+        super().__init__(map(Record.from_proto, match.records))
+        # The index contains more records with this key than the call asked for.
+        self.truncated = match.truncated
+
+
+class LookupResult(list[Matches]):
+    """The matches of each key, in the order of the keys, as of the log index `log_index`."""
+
+    def __init__(self, response: record_pb2.LookupResponse) -> None:
+        super().__init__(map(Matches, response.matches))
+        self.log_index = response.index
+
+
+class WrittenRecord(NamedTuple):
+    """The id of a record, and its version after the write. For `expect_free_key`, both are 0."""
+
+    rid: RID
+    version: int
+
+
+class WriteResult(list[WrittenRecord]):
+    """The record of each operation of a write, in order. `log_index` is the place of the write in the log."""
+
+    def __init__(self, log_index: int, records: Iterable[WrittenRecord]) -> None:
+        super().__init__(records)
+        self.log_index = log_index
+
+    @classmethod
+    def from_proto(cls, response: record_pb2.WriteResponse) -> Self:
+        """Convert from the protocol message."""
+        return cls(
+            response.index, (WrittenRecord(RID.from_proto(record), record.version) for record in response.written)
+        )
+
+
+class Scan(AsyncIterator[Record]):
+    """The records of a scan, one by one. `log_index` is that of the last record: 0 before the first one."""
+
+    def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
+        """Read the records from serialized messages ScanResponse."""
+        self.log_index = 0
+        self.batches = batches
+        self._records: Iterator[record_pb2.Record] = iter(())
+
+    async def __anext__(self) -> Record:
+        while (record := next(self._records, None)) is None:
+            batch = record_pb2.ScanResponse.FromString(await anext(self.batches))
+            self.log_index, self._records = batch.index, iter(batch.records)
+        return Record.from_proto(record)
+
+    async def aclose(self) -> None:
+        """End the scan early."""
+        await self.batches.aclose()
+
+
+class BlockingScan(Iterator[Record]):
+    """The blocking form of Scan."""
+
+    def __init__(self, batches: Generator[bytes, None, None]) -> None:
+        """Read the records from serialized messages ScanResponse."""
+        self.log_index = 0
+        self._batches = batches
+        self._records: Iterator[record_pb2.Record] = iter(())
+
+    def __next__(self) -> Record:
+        while (record := next(self._records, None)) is None:
+            batch = record_pb2.ScanResponse.FromString(next(self._batches))
+            self.log_index, self._records = batch.index, iter(batch.records)
+        return Record.from_proto(record)
+
+    def close(self) -> None:
+        """End the scan early."""
+        self._batches.close()
+
+
+async def scan_batches(
+    calls: CallDispatcher, request: ScanRequest, *, resume: bool, timeout_s: float | None
+) -> AsyncGenerator[bytes, None]:
+    """Stream a scan. With `resume`, continue after the last record on another node if the node fails.
+
+    The records after a failure may be of a later state than the records before it. So the caller must ask for it.
+    """
+    while True:
+        attempts = calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
+        batches = calls.stream_with_retries(lambda node: node.packed_scan, request, attempts)
+        resume_request: ScanRequest | None = None
+        try:
+            async for batch in batches:
+                if resume:
+                    resume_request = (
+                        _build_resume_request(resume_request or request, ScanResponse.FromString(batch))
+                        or resume_request
+                    )
+                yield batch
+            return
+        except QuiesceError as error:
+            # Continue only if this round delivered records. Otherwise the retries might never end.
+            if resume_request is None or not (error.retryable or is_outcome_ambiguous(error)):
+                raise
+        finally:
+            await batches.aclose()
+        if request.limit and not resume_request.limit:
+            return
+        request = resume_request
+
+
+def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequest | None:
+    """Return the request for the records after a batch, or None if the batch has no records.
+
+    Its `limit` is 0 if the batch has reached the limit.
+    """
+    if not batch.records:
+        return None
+    resume_request = ScanRequest()
+    resume_request.CopyFrom(request)
+    last_record = batch.records[-1]
+    resume_request.after.CopyFrom(record_pb2.RecordId(cluster=last_record.cluster, position=last_record.position))
+    # Otherwise a node that is behind would return an earlier state.
+    resume_request.min_index = max(request.min_index, batch.index)
+    resume_request.limit = max(0, request.limit - len(batch.records))
+    return resume_request

@@ -1,0 +1,206 @@
+"""Converts the syntax tree back to text, for column names and query plans. The result can be parsed again."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from quiesce.records import RID, Float, Long
+from quiesce.sql.syntax import (
+    And,
+    Arithmetic,
+    Between,
+    ClassTarget,
+    ClusterTarget,
+    Comparison,
+    ContainsWhere,
+    Expression,
+    Field,
+    FunctionCall,
+    IndexTarget,
+    IsDefined,
+    IsNull,
+    ListLiteral,
+    Literal,
+    MapLiteral,
+    MemberAccess,
+    MethodCall,
+    Negative,
+    Not,
+    Or,
+    Projection,
+    QueryTarget,
+    RecordTarget,
+    Select,
+    Star,
+    Subquery,
+    Subscript,
+    Target,
+    TraverseTarget,
+)
+
+_PLAIN_NAME = re.compile(r"[^\W\d][\w$]*\Z|\$[\w$]+\Z")
+# Words that cannot be a name at the start of an expression. Elsewhere the parser accepts them as names.
+_RESERVED = frozenset(
+    ("NOT", "NULL", "TRUE", "FALSE", "SELECT", "FROM", "WHERE", "GROUP", "ORDER", "SKIP", "OFFSET", "LIMIT", "DISTINCT")
+)  # fmt: skip
+# Operator precedence, lowest first. An operand with a lower precedence gets parentheses.
+_OR, _AND, _NOT, _COMPARISON, _SUM, _PRODUCT, _SIGN, _POSTFIX = range(8)
+
+
+def quote_identifier(name: str) -> str:
+    """Return the text of a name for places that allow only a name. Special characters need backticks."""
+    return name if name[:1] == "@" or _PLAIN_NAME.match(name) else f"`{name}`"
+
+
+def quote_identifier_or_keyword(name: str) -> str:
+    """Return the text of a name for places that also allow a keyword.
+
+    Keywords and special characters need backticks.
+    """
+    return f"`{name}`" if name.upper() in _RESERVED else quote_identifier(name)
+
+
+def format_literal(value: Any) -> str:
+    """Return the text of a literal."""
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, str):
+        escaped = value.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n").replace("\r", "\\r")
+        return f"'{escaped}'"
+    if isinstance(value, RID):
+        return str(value)
+    if isinstance(value, Float):
+        text = value.format_shortest()
+        return f"{text}f" if "e" in text and "." not in text else text
+    if isinstance(value, float):
+        return f"{value!r}d"
+    if isinstance(value, Long) and value < 1 << 31:
+        return f"{int(value)}L"
+    return str(value)
+
+
+def format_expression(expression: Expression) -> str:
+    """Return the text of an expression."""
+    return _format_with_precedence(expression)[0]
+
+
+def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa: C901  one case for each form
+    match expression:
+        case Literal(value, parameter):
+            return parameter or format_literal(value), _POSTFIX
+        case ListLiteral(items):
+            return f"[{', '.join(map(format_expression, items))}]", _POSTFIX
+        case MapLiteral(entries):
+            members = (f"{json.dumps(key, ensure_ascii=False)}: {format_expression(value)}" for key, value in entries)
+            return f"{{{', '.join(members)}}}", _POSTFIX
+        case Field(name):
+            return quote_identifier_or_keyword(name), _POSTFIX
+        case Star():
+            return "*", _POSTFIX
+        case MemberAccess(base, name):
+            return f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}", _POSTFIX
+        case Subscript(base, key):
+            return f"{_format_operand(base, _POSTFIX)}[{format_expression(key)}]", _POSTFIX
+        case FunctionCall(name, arguments):
+            return f"{quote_identifier(name)}({', '.join(map(format_expression, arguments))})", _POSTFIX
+        case MethodCall(base, name, arguments):
+            return (
+                f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}({', '.join(map(format_expression, arguments))})",
+                _POSTFIX,
+            )
+        case Subquery(select):
+            return f"({format_select(select)})", _POSTFIX
+        case Arithmetic(operator, left, right):
+            precedence = _PRODUCT if operator in "*/%" else _SUM
+            return (
+                f"{_format_operand(left, precedence)} {operator} {_format_operand(right, precedence + 1)}",
+                precedence,
+            )
+        case Negative(operand):
+            return f"- {_format_operand(operand, _SIGN)}", _SIGN
+        case Comparison(comparator, left, right):
+            return f"{_format_operand(left, _SUM)} {comparator} {_format_operand(right, _SUM)}", _COMPARISON
+        case Between(operand, low, high):
+            return (
+                f"{_format_operand(operand, _SUM)} BETWEEN {_format_operand(low, _SUM)} AND {_format_operand(high, _SUM)}",
+                _COMPARISON,
+            )
+        case IsNull(operand, negated):
+            return f"{_format_operand(operand, _SUM)} IS {'NOT ' if negated else ''}NULL", _COMPARISON
+        case IsDefined(operand, negated):
+            return f"{_format_operand(operand, _SUM)} IS {'NOT ' if negated else ''}DEFINED", _COMPARISON
+        case ContainsWhere(operand, condition):
+            return f"{_format_operand(operand, _SUM)} CONTAINS ({format_expression(condition)})", _COMPARISON
+        case Not(operand):
+            return f"NOT {_format_operand(operand, _NOT)}", _NOT
+        case And(operands):
+            return " AND ".join(_format_operand(operand, _NOT) for operand in operands), _AND
+        case Or(operands):
+            return " OR ".join(_format_operand(operand, _AND) for operand in operands), _OR
+    raise AssertionError(expression)
+
+
+def _format_operand(expression: Expression, min_precedence: int) -> str:
+    text, precedence = _format_with_precedence(expression)
+    return text if precedence >= min_precedence else f"({text})"
+
+
+def format_select(select: Select) -> str:
+    """Return the text of a query."""
+    parts = ["SELECT"]
+    if select.distinct:
+        parts.append("DISTINCT")
+    if select.projections:
+        parts.append(", ".join(map(format_projection, select.projections)))
+    if select.target is not None:
+        parts.append(f"FROM {format_target(select.target)}")
+    if select.where is not None:
+        parts.append(f"WHERE {format_expression(select.where)}")
+    if select.group_by:
+        parts.append(f"GROUP BY {', '.join(map(format_expression, select.group_by))}")
+    if select.order_by:
+        items = (
+            format_expression(ordering.expression) + (" DESC" if ordering.descending else "")
+            for ordering in select.order_by
+        )
+        parts.append(f"ORDER BY {', '.join(items)}")
+    if select.skip:
+        parts.append(f"SKIP {select.skip}")
+    if select.limit is not None:
+        parts.append(f"LIMIT {select.limit}")
+    return " ".join(parts)
+
+
+def format_projection(projection: Projection) -> str:
+    """Return the text of a column."""
+    text = format_expression(projection.expression)
+    return text if projection.alias is None else f"{text} AS {quote_identifier_or_keyword(projection.alias)}"
+
+
+def get_column_name(projection: Projection) -> str:
+    """Return the name of a column in the result: its alias, or its text as in OrientDB."""
+    if projection.alias is not None:
+        return projection.alias
+    expression = projection.expression
+    return expression.name if isinstance(expression, Field) else format_expression(expression)
+
+
+def format_target(target: Target) -> str:
+    """Return the text of a target."""
+    match target:
+        case ClassTarget(name):
+            return quote_identifier_or_keyword(name)
+        case ClusterTarget(name):
+            return f"cluster:{name}"
+        case IndexTarget(name):
+            return f"index:{name}"
+        case RecordTarget(ids):
+            return str(ids[0]) if len(ids) == 1 else f"[{', '.join(map(str, ids))}]"
+        case QueryTarget(select):
+            return f"({format_select(select)})"
+        case TraverseTarget(steps, start):
+            return f"(TRAVERSE {', '.join(map(format_expression, steps))} FROM {format_target(start)})"

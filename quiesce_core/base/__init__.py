@@ -1,0 +1,1 @@
+"""Files, paths, processes and rate limits. These modules import no other part of `quiesce_core`."""

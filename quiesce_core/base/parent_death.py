@@ -1,0 +1,25 @@
+"""Becomes another program that is killed when its parent ends: `python -I -S parent_death.py PARENT-PID PROGRAM ARGUMENT…`.
+
+This is a separate program, because code between fork and exec can hang in a process with threads, such as those of
+gRPC.
+"""
+
+import ctypes
+import os
+import signal
+import sys
+
+_PR_SET_PDEATHSIG = 1
+
+
+def main() -> None:
+    """Bind this process to its parent, then become the program. Exit at once if the parent has already ended."""
+    parent_pid, *program = sys.argv[1:]
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    # The parent may have ended before the call above.
+    if os.getppid() == int(parent_pid):
+        os.execv(program[0], program)  # noqa: S606
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,248 @@
+"""Addresses of directories and repositories, as users, configuration files and requests write them.
+
+All of them are parsed here. So `s3://bucket/x` never becomes a local directory named `s3:`, and one repository never
+gets two names.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
+
+from quiesce.errors import InvalidConfiguration, UnsupportedAddress
+
+# `s3:`, `sftp:`, `C:`, and also `host:` of scp and rsync. A real path of this form can be written as `./name:x`.
+_SCHEME = re.compile(r"([^/:]*):")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+_BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+# Characters that need no escape in any tool for object stores. The first one prevents `.` and `..`.
+_PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
+_BUCKET_OPTIONS = ("endpoint", "region", "as-of")
+# The name of the repository that a coordinator uses if a request names none.
+DEFAULT_REPOSITORY = "default"
+_REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+
+
+def read_free_bytes(path: Path | int) -> int:
+    """Return the free space on the disk of a path or an open file in bytes. Raises OSError."""
+    disk_stat = os.statvfs(path)
+    return disk_stat.f_bavail * disk_stat.f_frsize
+
+
+def compute_default_reserve_bytes(path: Path | int) -> int:
+    """Return how much of the disk of a path or an open file stays free by default: 1 GiB, or 5 % of a small disk.
+
+    Raises:
+        OSError: the disk cannot be read.
+    """
+    disk_stat = os.statvfs(path)
+    return min(1 << 30, disk_stat.f_blocks * disk_stat.f_frsize // 20)
+
+
+def resolve_local_path(address: str) -> Path:
+    """Return the absolute path that an address names on this machine.
+
+    `..` and repeated slashes are resolved by text, as `cd` does; symbolic links are kept.
+
+    Raises:
+        UnsupportedAddress: it is empty, has a scheme other than `file`, or names an unknown home directory.
+    """
+    path = _strip_file_scheme(address)
+    try:
+        return Path(os.path.normpath(Path(path).expanduser().absolute()))
+    except RuntimeError:
+        raise UnsupportedAddress(address=address, detail="there is no such home directory") from None
+
+
+def resolve_shared_path(address: str) -> str:
+    """Return the absolute path that an address names on every machine.
+
+    Raises:
+        UnsupportedAddress: also if it is relative or begins with `~`. It would name another directory elsewhere.
+    """
+    path = _strip_file_scheme(address)
+    if not path.startswith("/"):
+        detail = "it is not an absolute path, and the coordinator and the nodes run in other directories"
+        raise UnsupportedAddress(address=address, detail=detail)
+    return str(resolve_local_path(path))
+
+
+class Bucket(NamedTuple):
+    """The place of a repository in an S3 bucket. As text, it is its address.
+
+    Without an endpoint, it is in Amazon's S3; without a region, in the region that the environment names. With `as_of`,
+    such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time.
+    """
+
+    name: str
+    prefix: str
+    endpoint: str = ""
+    region: str = ""
+    as_of: str = ""
+
+    def __str__(self) -> str:
+        options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[2:], strict=True) if value}
+        query = f"?{urlencode(options, safe=':/')}" if options else ""
+        return f"s3://{self.name}/{self.prefix}".rstrip("/") + query
+
+
+def parse_repository_address(address: str) -> Path | Bucket:
+    """Return the directory on this machine, or the place in a bucket, that the address of a repository names.
+
+    Raises:
+        UnsupportedAddress: it is neither a path nor an `s3` address.
+    """
+    if address.strip()[:3].lower() == "s3:":
+        return _parse_bucket_address(address.strip())
+    return resolve_local_path(address)
+
+
+def is_repository_name(text: str) -> bool:
+    """Return whether a text is a name from a coordinator's configuration. An address has a slash, a dot or a colon."""
+    return _REPOSITORY_NAME.fullmatch(text) is not None
+
+
+def parse_configured_repository(key: str, value: object) -> str:
+    """Return the address in a configuration. It is absolute, because the coordinator sends it to nodes elsewhere.
+
+    Raises:
+        InvalidConfiguration: it is no address. The error names the key.
+    """
+    if not isinstance(value, str):
+        raise InvalidConfiguration(detail=f"{key}: `{value}` is not text")
+    try:
+        return str(parse_repository_address(value))
+    except UnsupportedAddress as error:
+        raise InvalidConfiguration(detail=f"{key}: {error.message().rstrip('.')}") from None
+
+
+def parse_named_repositories(key: str, value: object) -> dict[str, str]:
+    """Return the addresses in a table, or in a text such as `offsite=s3://bucket/shop,tape=/mnt/tape`, by name.
+
+    Raises:
+        InvalidConfiguration: a name or an address is invalid. The error names the key.
+    """
+    if isinstance(value, Mapping):
+        pairs = [(str(name), address) for name, address in value.items()]
+    else:
+        parts = [part.partition("=") for part in str(value).split(",") if part.strip()]
+        pairs = [(name.strip(), address) for name, _, address in parts]
+    addresses: dict[str, str] = {}
+    for name, address in pairs:
+        if not is_repository_name(name) or name in addresses or name == DEFAULT_REPOSITORY:
+            detail = f"{key}: `{name}` is not a new name. A name has 1 to 64 letters, digits, `_` and `-`"
+            raise InvalidConfiguration(detail=f"{detail}. `{DEFAULT_REPOSITORY}` is the one of the key `repository`")
+        addresses[name] = parse_configured_repository(f"{key}: {name}", address)
+    return addresses
+
+
+def build_as_of_address(address: str, as_of: str) -> str:
+    """Return the address of a repository as it was at a time. `as_of` is a result of `normalize_utc_time`.
+
+    Raises:
+        UnsupportedAddress: it is in a directory, which has no past.
+    """
+    location = parse_repository_address(address)
+    if not isinstance(location, Bucket):
+        raise UnsupportedAddress(address=address, detail="only a bucket can show a repository as it was")
+    return str(location._replace(as_of=as_of))
+
+
+def normalize_utc_time(text: str) -> str:
+    """Return a time in UTC, such as `2026-12-20T10:00:00Z`. Without a zone, `text` is the local time of this machine.
+
+    Raises:
+        ValueError: it is not a time in the format of ISO 8601.
+    """
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC).isoformat().replace("+00:00", "Z")
+    except (ValueError, OverflowError):
+        raise ValueError(f"`{text}` is not a time such as 2026-12-20T10:00 or 2026-12-20T10:00Z") from None
+
+
+def resolve_shared_repository(address: str) -> str:
+    """Return the one address that a repository has on every machine.
+
+    Raises:
+        UnsupportedAddress: also if it is a relative path, or one that begins with `~`.
+    """
+    location = parse_repository_address(address)
+    return str(location) if isinstance(location, Bucket) else resolve_shared_path(address)
+
+
+def _parse_bucket_address(text: str) -> Bucket:
+    # An address may contain a password by mistake. Errors and logs must not repeat it.
+    redacted = re.sub(r"//[^/]*@", "//…@", text.partition("?")[0])
+
+    def build_address_error(detail: object) -> UnsupportedAddress:
+        return UnsupportedAddress(address=_CONTROL.sub("", redacted), detail=detail)
+
+    if _CONTROL.search(text):
+        raise build_address_error("it has control characters")
+    try:
+        parts = urlsplit(text)
+        options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
+    except ValueError as error:
+        raise build_address_error(error) from None
+    if "@" in parts.netloc or options.keys() - {*_BUCKET_OPTIONS}:
+        raise build_address_error(
+            "its only options are `endpoint`, `region` and `as-of`; "
+            "credentials come from the environment or ~/.aws/credentials"
+        )
+    if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment:
+        raise build_address_error(
+            "an `s3` address has the form s3://BUCKET/PREFIX?endpoint=https://HOST:PORT&region=REGION"
+        )
+    prefix = [part for part in parts.path.split("/") if part]
+    if not all(map(_PREFIX_PART.fullmatch, prefix)):
+        raise build_address_error("names in a bucket consist of letters, digits and . _ = + -")
+    endpoint = _parse_endpoint(options.get("endpoint", ""))
+    if endpoint is None:
+        raise build_address_error("the endpoint has the form https://HOST:PORT")
+    try:
+        as_of = normalize_utc_time(options["as-of"]) if "as-of" in options else ""
+    except ValueError as error:
+        raise build_address_error(error) from None
+    return Bucket(parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), as_of)
+
+
+def _parse_endpoint(text: str) -> str | None:
+    """Return the address of a server without a slash at its end, or None if it is invalid."""
+    if not text:
+        return ""
+    parts = urlsplit(text)
+    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
+        return None
+    if parts.path.strip("/") or parts.query or parts.fragment:
+        return None
+    return f"{parts.scheme}://{parts.netloc}"
+
+
+def _strip_file_scheme(address: str) -> str:
+    """Return the path in an address, without its scheme."""
+    text = address.strip()
+    if not text:
+        raise UnsupportedAddress(address=address, detail="it is empty")
+    if _CONTROL.search(text):
+        raise UnsupportedAddress(address=address, detail="it has control characters")
+    match = _SCHEME.match(text)
+    if match is None:
+        # POSIX may treat two leading slashes differently, and the repository would get a second name.
+        return "/" + text.lstrip("/") if text.startswith("/") else text
+    if match[1].lower() != "file":
+        raise UnsupportedAddress(address=address, detail=f"there is no storage for `{match[0]}`")
+    try:
+        parts = urlsplit(text)
+    except ValueError as error:
+        raise UnsupportedAddress(address=address, detail=error) from None
+    path = unquote(parts.path)
+    if parts.netloc not in ("", "localhost") or parts.query or parts.fragment or not path.startswith("/"):
+        raise UnsupportedAddress(address=address, detail="a `file` address has three slashes and an absolute path")
+    if _CONTROL.search(path):
+        raise UnsupportedAddress(address=address, detail="it has control characters")
+    return "/" + path.lstrip("/")

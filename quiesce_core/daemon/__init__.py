@@ -1,0 +1,26 @@
+"""The common parts of the daemons: configuration, command line, logs, metrics and memory.
+
+`configuration.py` defines a daemon's keys once for the file, the flags and the environment. Nothing here may depend on
+one of the daemons.
+"""
+
+import contextlib
+import gc
+import sys
+from collections.abc import Iterator
+
+
+@contextlib.contextmanager
+def speed_up_imports() -> Iterator[None]:
+    """Make the first imports of a daemon or a worker faster.
+
+    * structlog imports `rich` if it is installed, for tracebacks in colour. Daemons do not print them.
+    * The garbage collector scans all modules several times, although they are never garbage. Later it ignores them.
+    """
+    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

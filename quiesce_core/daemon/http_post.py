@@ -1,0 +1,39 @@
+"""Sends JSON to the HTTP servers of others: a webhook, or a collector of traces."""
+
+from __future__ import annotations
+
+import urllib.request
+from collections.abc import Mapping
+from http.client import HTTPException
+from typing import Any
+
+from quiesce import __version__
+
+
+class _NoRedirect(urllib.request.HTTPRedirectHandler):
+    """Makes a redirect an error. It would turn the request into a GET, which could succeed at a log-in page."""
+
+    def redirect_request(self, *_: Any) -> None:
+        return None
+
+
+def post_json(url: str, body: bytes, *, timeout_s: float, headers: Mapping[str, str] | None = None) -> None:
+    """Send a request, directly or through the proxy that the environment names. This blocks, so call it in a thread.
+
+    Args:
+        url: an address with http or https.
+        body: the JSON.
+        timeout_s: seconds without any data after which the request fails.
+        headers: further headers.
+
+    Raises:
+        OSError: it was not accepted. The text contains neither the path of the address nor a header, which may be
+            secret.
+    """
+    all_headers = {"Content-Type": "application/json", "User-Agent": f"quiesce/{__version__}", **(headers or {})}
+    try:
+        request = urllib.request.Request(url, body, all_headers)  # noqa: S310 - the callers permit only http and https
+        with urllib.request.build_opener(_NoRedirect).open(request, timeout=timeout_s):
+            pass
+    except (HTTPException, ValueError) as error:
+        raise OSError(type(error).__name__) from None

@@ -1,0 +1,50 @@
+"""OrientDB's JSON export: read it, import it, write it, and compare two exports.
+
+Start with `import_database` in importer.py and `export_database` in exporter.py. The names below are the public
+interface of the package. An import never writes to a database that clients can see before the whole file has been
+checked.
+"""
+
+from quiesce_core.orientdb.compare import Difference, Differences, compare_exports
+from quiesce_core.orientdb.export_file import build_export_path
+from quiesce_core.orientdb.exporter import ExportProgress, ExportReport, export_database
+from quiesce_core.orientdb.import_check import KeyConflict
+from quiesce_core.orientdb.import_report import ImportProgress, ImportReport
+from quiesce_core.orientdb.importer import import_database
+from quiesce_core.orientdb.links import DanglingLink
+from quiesce_core.orientdb.options import (
+    ExportOptions,
+    ImportOptions,
+    OnError,
+    parse_export_options,
+    parse_import_options,
+)
+from quiesce_core.orientdb.reader import ExportReader, ExportSection
+from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord, survey_export
+
+__all__ = [
+    "DanglingLink",
+    "Difference",
+    "Differences",
+    "ExportOptions",
+    "ExportProgress",
+    "ExportReader",
+    "ExportReport",
+    "ExportSection",
+    "ExportSurvey",
+    "ExportedRecord",
+    "ImportOptions",
+    "ImportProgress",
+    "ImportReport",
+    "KeyConflict",
+    "OnError",
+    "SkippedRecord",
+    "build_export_path",
+    "compare_exports",
+    "export_database",
+    "import_database",
+    "parse_export_options",
+    "parse_import_options",
+    "survey_export",
+]

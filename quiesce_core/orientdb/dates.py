@@ -1,0 +1,145 @@
+"""Convert the dates that an export contains as text.
+
+Up to 1.4 (exporter version 5), every date is `yyyy-MM-dd HH:mm:ss:SSS`. Engines from 2.1 on write dates in embedded
+documents as `yyyy-MM-dd HH:mm:ss`. Both use the time zone of the database, which the export does not name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from quiesce.errors import InvalidRequest
+from quiesce.v1.record_pb2 import RecordKind
+from quiesce_core._native import maybe_dated
+from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.orientdb.record_text import ExportedRecord
+
+# The last exporter version that wrote dates without a type.
+LAST_UNTYPED_DATES_VERSION = 5
+MAX_LISTED = 5
+
+_QUOTED_DATE = re.compile(rb'"\d{4}-\d\d-\d\d(?: \d\d:\d\d:\d\d(?::\d{3})?)?"')
+_DATE_TEXT = re.compile(r"(\d{4})-(\d\d)-(\d\d)(?: (\d\d):(\d\d):(\d\d)(?::(\d{3}))?)?")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_DATE_TYPES = frozenset({"DATE", "DATETIME"})
+_DATE_TYPE_CODES = frozenset("ta")
+_DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
+
+
+def load_time_zone(name: str) -> ZoneInfo:
+    """Return a time zone.
+
+    Raises:
+        InvalidRequest: the time zone does not exist.
+    """
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise InvalidRequest(detail=f"there is no time zone `{name}`; an example is Europe/Rome") from None
+
+
+def parse_date_ms(text: str, zone: ZoneInfo) -> int | None:
+    """Return a date of an export in milliseconds since 1970, or None if the text is not a date."""
+    match = _DATE_TEXT.fullmatch(text)
+    if not match:
+        return None
+    try:
+        year, month, day, hour, minute, second, millisecond = (int(part or 0) for part in match.groups())
+        timestamp = datetime(year, month, day, hour, minute, second, tzinfo=zone)
+        return (timestamp - _EPOCH) // _MILLISECOND + millisecond
+    except (ValueError, OverflowError):
+        return None
+
+
+@dataclass(slots=True)
+class DateConverter:
+    """Converts dates that are texts into milliseconds, the form of all other dates in an export.
+
+    Args (of the constructor):
+        types: property types by class and name, with inherited properties.
+        zone: the time zone of the exported database.
+        exporter_version: the exporter version of the file.
+    """
+
+    types: Mapping[str, Mapping[str, str]]
+    zone: ZoneInfo
+    exporter_version: int
+    # The number of converted fields.
+    converted_count: int = 0
+    # The number of fields that stay text: they look like dates but have no date type, or have one but cannot be read.
+    unconverted_count: int = 0
+    # The paths of the first LISTED of them.
+    unconverted_paths: list[str] = field(default_factory=list)
+
+    def convert_dates(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
+        """Return the records with their dates as numbers. Other records are returned unchanged."""
+        candidate_indexes = maybe_dated(records)
+        if not candidate_indexes:
+            return records
+        converted = list(records)
+        for index in candidate_indexes:
+            record = records[index]
+            if record.kind == _DOCUMENT and _QUOTED_DATE.search(record.body):
+                converted[index] = self._convert_record_dates(record)
+        return converted
+
+    def _convert_record_dates(self, record: ExportedRecord) -> ExportedRecord:
+        body = parse_json(record.body)
+        fields = self._convert_document_dates(body, f"{record.rid} ")
+        return record if fields == body else record._replace(body=to_json(fields).encode("ascii"))
+
+    def _convert_document_dates(self, fields: JsonPairs, path: str) -> JsonPairs:
+        values_by_name: dict[str, Any] = dict(fields)
+        entries = [entry.rpartition("=") for entry in values_by_name.get("@fieldTypes", "").split(",") if entry]
+        codes = {name: code for name, _, code in entries}
+        declared_types = self.types.get(values_by_name.get("@class", ""), {})
+        for name, value in values_by_name.items():
+            if name.startswith("@"):
+                continue
+            if not isinstance(value, str) or isinstance(value, JsonNumber):
+                values_by_name[name] = self._convert_nested_dates(value, f"{path}{name}")
+                continue
+            has_date_type = declared_types.get(name) in _DATE_TYPES or codes.get(name) in _DATE_TYPE_CODES
+            date_ms = parse_date_ms(value, self.zone) if has_date_type else None
+            if date_ms is not None:
+                values_by_name[name] = JsonNumber(date_ms)
+                codes.setdefault(name, "t")
+                self.converted_count += 1
+            elif has_date_type or (
+                declared_types.get(name) is None and name not in codes and self._looks_like_legacy_date(value)
+            ):
+                # Remove the type: if the text does not fit it, the whole record is unreadable.
+                if codes.get(name) in _DATE_TYPE_CODES:
+                    del codes[name]
+                self._record_unconverted(f"{path}{name}")
+        values_by_name.pop("@fieldTypes", None)
+        if codes:
+            values_by_name["@fieldTypes"] = ",".join(f"{name}={code}" for name, code in codes.items())
+        return JsonPairs(values_by_name.items())
+
+    def _convert_nested_dates(self, value: Any, path: str) -> Any:
+        if isinstance(value, JsonPairs):
+            if any(key == "@type" for key, _ in value):
+                return self._convert_document_dates(value, f"{path}.")
+            return JsonPairs((key, self._convert_nested_dates(item, f"{path}.{key}")) for key, item in value)
+        if isinstance(value, list):
+            return [self._convert_nested_dates(item, f"{path}[{index}]") for index, item in enumerate(value)]
+        if isinstance(value, str) and not isinstance(value, JsonNumber) and self._looks_like_legacy_date(value):
+            self._record_unconverted(path)
+        return value
+
+    def _looks_like_legacy_date(self, text: str) -> bool:
+        """Whether a text without a type has the form in which old engines wrote dates."""
+        match = _DATE_TEXT.fullmatch(text)
+        return 0 < self.exporter_version <= LAST_UNTYPED_DATES_VERSION and bool(match and match[7])
+
+    def _record_unconverted(self, field_path: str) -> None:
+        self.unconverted_count += 1
+        if len(self.unconverted_paths) < MAX_LISTED:
+            self.unconverted_paths.append(field_path)

@@ -1,0 +1,256 @@
+"""Export a database as OrientDB's JSON, from one consistent scan."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+from quiesce.errors import QuiesceError
+from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.text import format_amount
+from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
+from quiesce_core._native import RecordTexts, reserved_key_error
+from quiesce_core.orientdb.export_file import ExportFile, ExportStream
+from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ExportLayout, format_record
+from quiesce_core.orientdb.options import ExportOptions
+
+# A broken scan cannot continue on another node, because it would see a different state. The export starts again.
+MAX_ATTEMPTS = 3
+# A note names at most so many records.
+_MAX_LISTED = 5
+_DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
+_DEFAULT_OPTIONS = ExportOptions()
+
+
+class ExportClient(Protocol):
+    """The method of quiesce.client.AsyncClient that an export uses."""
+
+    def scan_packed(self, database: str) -> AsyncIterator[bytes]: ...  # noqa: D102
+
+
+class ExportProgress:
+    """Receives the progress of an export. The methods do nothing; override them."""
+
+    def on_scan_started(self, records: int) -> None:
+        """The scan has started, or has started again after a failure. It will return about `records` records."""
+
+    def on_records_written(self, records: int) -> None:
+        """`records` records have been written so far."""
+
+    def on_cluster_done(self, name: str, records: int) -> None:
+        """All records of a record cluster have been written."""
+
+
+@dataclass(slots=True)
+class ExportReport:
+    """The result of an export."""
+
+    database: str
+    # None: an open file.
+    file: Path | None
+    # The OrientDB version that the file is written for.
+    orientdb_version: str
+    # The log index of the exported state.
+    index: int
+    records: int
+    clusters: dict[str, int]
+    classes: int
+    indexes: int
+    bytes_out: int
+    # Records of the database that are not in the file, by the name of their record cluster.
+    left_out: dict[str, int] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+
+async def export_database(
+    client: ExportClient,
+    database: str,
+    target: Path | int,
+    *,
+    options: ExportOptions = _DEFAULT_OPTIONS,
+    gzip: bool = True,
+    overwrite: bool = False,
+    progress: ExportProgress | None = None,
+) -> ExportReport:
+    """Write the state of a database at one log position. Equal content gives equal bytes.
+
+    Reads and writes of other clients continue meanwhile.
+
+    Args:
+        client: the client of the cluster.
+        database: its name.
+        target: the path of the file; export_path returns the name that OrientDB would use. Or the number of an open
+            file, such as 1 for standard output. If the connection to the node breaks, an export to a path starts again.
+            An export to an open file fails if it has already written data.
+        options: content and form; parse_export_options reads them in the spelling of OrientDB's console.
+        gzip: compress the file.
+        overwrite: replace an existing file.
+        progress: receives the progress.
+
+    Raises:
+        FileExists, FileUnusable, UnknownDatabase, UnknownClass, UnknownRecordCluster, ...: the export failed. It left
+        no new file, and an existing file is unchanged.
+    """
+    level = options.level if gzip else None
+    if isinstance(target, Path):
+        file: ExportStream = ExportFile(target, level=level, buffer_bytes=options.buffer_bytes, overwrite=overwrite)
+    else:
+        file = ExportStream(os.fdopen(target, "wb", options.buffer_bytes, closefd=False), level=level)
+    try:
+        for attempt in range(1, MAX_ATTEMPTS + 1):
+            writer = _ScanWriter(file, database, options, progress or ExportProgress())
+            try:
+                await _write_scan(client.scan_packed(database), writer)
+                report = writer.finish_export()
+                break
+            except QuiesceError as error:
+                # The client has already repeated a scan that did not begin.
+                if not (error.retryable and writer.started and attempt < MAX_ATTEMPTS and file.restart()):
+                    raise
+        await asyncio.to_thread(file.publish)
+        report.file = target if isinstance(target, Path) else None
+        report.bytes_out = file.bytes_out
+        return report
+    finally:
+        file.discard()
+
+
+async def _write_scan(scan: AsyncIterator[bytes], writer: _ScanWriter) -> None:
+    try:
+        async for message in scan:
+            writer.write_scan_message(message)
+    finally:
+        # Otherwise the node continues to send until the garbage collector closes the scan.
+        if isinstance(scan, AsyncGenerator):
+            await scan.aclose()
+
+
+class _ScanWriter:
+    """Writes the messages of one scan to the file."""
+
+    def __init__(self, file: ExportStream, database: str, options: ExportOptions, progress: ExportProgress) -> None:
+        self._file = file
+        self._options = options
+        self._progress = progress
+        self._separator = b",\n" if options.line_feeds else b","
+        self._database = database
+        # Set when the first message arrives.
+        self._layout: ExportLayout | None = None
+        self._formatter: RecordTexts | None = None
+        self._log_index = 0
+        self._notes: list[str] = []
+        # Records with invalid reserved keys: their number, and the first ones with the reason.
+        self._invalid_count = 0
+        self._invalid_listed: list[str] = []
+        self._counts_by_cluster: dict[int, int] = {}
+        self._cluster_names: dict[int, str] = {}
+        self._current_cluster = -1
+        self._record_count = 0
+
+    @property
+    def started(self) -> bool:
+        """Whether the first message has arrived."""
+        return self._layout is not None
+
+    def write_scan_message(self, message: bytes) -> None:
+        formatter = self._formatter or self._write_header(ScanResponse.FromString(message))
+        try:
+            index, text, counts = formatter.of(message)
+        except ValueError as error:
+            raise QuiesceError(detail=f"an answer of the scan cannot be read: {error}") from error
+        if index != self._log_index:
+            raise QuiesceError(detail=f"a scan changed from index {self._log_index} to {index}")
+        if counts:
+            self._write_records(text, counts)
+
+    def _write_records(self, text: bytes, counts_by_cluster: list[tuple[int, int]]) -> None:
+        self._file.write(text)
+        for cluster, records in counts_by_cluster:
+            self._count_cluster_records(cluster, records)
+            self._record_count += records
+        self._progress.on_records_written(self._record_count)
+
+    def _write_header(self, message: ScanResponse) -> RecordTexts:
+        self._log_index = message.index
+        self._layout = layout = ExportLayout(message.database, self._options)
+        self._cluster_names = layout.cluster_names
+        self._progress.on_scan_started(layout.record_count)
+        self._file.write(layout.format_header())
+        with_records = self._options.records
+        if with_records:
+            self._file.write(self._separator.join(ENGINE_RECORD_STUBS.values()))
+        selected_clusters = sorted(layout.selection.record_clusters) if layout.filtering else None
+        self._formatter = RecordTexts(
+            # Each record gets a separator before it, because the stubs come first.
+            separator=self._separator,
+            apart=list(ENGINE_RECORD_STUBS) if with_records else [],
+            wanted=selected_clusters if with_records else [],
+            moved=list(layout.id_mapper.ids.items()),
+            careful=partial(self._format_special_record, layout),
+        )
+        return self._formatter
+
+    def _format_special_record(
+        self, layout: ExportLayout, cluster: int, position: int, version: int, kind: int, body: bytes
+    ) -> bytes | None:
+        """Return the text of a record that is not a plain document, or None to leave it out."""
+        if (cluster, position) in ENGINE_RECORD_STUBS:
+            # OrientDB has its own records at these ids, so the file cannot contain others there.
+            self._notes.append(f"record #{cluster}:{position} is not in the file: OrientDB keeps its own there")
+            return None
+        if kind == _DOCUMENT and (reason := reserved_key_error(body)) is not None:
+            self._invalid_count += 1
+            if len(self._invalid_listed) < _MAX_LISTED:
+                self._invalid_listed.append(f"#{cluster}:{position} ({reason})")
+        record = Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
+        return format_record(record, layout.flat_rids, layout.id_mapper)
+
+    def _count_cluster_records(self, cluster: int, records: int) -> None:
+        if cluster != self._current_cluster:
+            self._report_finished_clusters(cluster)
+        self._counts_by_cluster[cluster] = self._counts_by_cluster.get(cluster, 0) + records
+
+    def _report_finished_clusters(self, next_cluster: int) -> None:
+        """Report the finished record cluster, and the empty ones between it and the following one."""
+        for cluster, name in self._cluster_names.items():
+            if self._current_cluster <= cluster < next_cluster:
+                self._progress.on_cluster_done(name, self._counts_by_cluster.get(cluster, 0))
+        self._current_cluster = next_cluster
+
+    def finish_export(self) -> ExportReport:
+        layout, options = self._layout, self._options
+        if layout is None:
+            raise QuiesceError(detail=f"the scan of `{self._database}` ended without its definition")
+        if options.records:
+            for cluster, position, body in layout.added_records:
+                record = Record(cluster=cluster, position=position, version=1, kind=_DOCUMENT, body=body)
+                text = format_record(record, layout.flat_rids, layout.id_mapper)
+                self._write_records(self._separator + text, [(cluster, 1)])
+            self._report_finished_clusters(MAX_CLUSTER_ID + 1)
+        self._file.write(layout.format_footer())
+        if self._invalid_count:
+            self._notes.append(
+                f"invalid keys of {format_amount(self._invalid_count, 'records')} are not in the file: "
+                + ", ".join(self._invalid_listed)
+            )
+        return ExportReport(
+            database=self._database,
+            file=None,
+            orientdb_version=options.engine.version,
+            index=self._log_index,
+            records=self._record_count,
+            clusters={
+                self._cluster_names.get(cluster, str(cluster)): count
+                for cluster, count in sorted(self._counts_by_cluster.items())
+            },
+            classes=len(layout.selection.classes) if options.schema else 0,
+            indexes=len(layout.selection.indexes) if options.indexes else 0,
+            bytes_out=0,
+            left_out=layout.count_omitted_records(self._counts_by_cluster),
+            notes=[*self._notes, *layout.notes],
+        )

@@ -1,0 +1,341 @@
+"""The plan of an import: the definitions to create, and the new ids of record clusters and records.
+
+OrientDB's class `___exportImportRIDMap` maps old record ids to new ones. The ids that dangling links name are reserved,
+so that such a link never leads to an unrelated new record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+from quiesce.errors import FileUnusable
+from quiesce.limits import MEBIBYTE, RECORD_BYTES
+from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import (
+    ClassDefinition,
+    Database,
+    IndexDefinition,
+    IndexField,
+    PreserveSection,
+    PropertyDefinition,
+    RecordCluster,
+    ReserveIds,
+    SchemaChange,
+)
+from quiesce.v1.record_pb2 import Operation, RecordKind
+from quiesce_core.orientdb.dates import DateConverter, load_time_zone
+from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, minimize_json_escapes, parse_json, to_json
+from quiesce_core.orientdb.links import LinkChecker, LinkTypeAnnotator, LinkWalker, collect_property_types
+from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, ImportOptions, OnError
+from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, RidMap
+from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
+from quiesce_core.orientdb.sections import ExportedIndex, can_regenerate_index_json, copy_class_with_clusters
+from quiesce_core.orientdb.survey import ExportSurvey
+from quiesce_core.schema.changes import build_new_database, change_schema, check_definition_size
+
+if TYPE_CHECKING:
+    from quiesce.client.results import Matches
+
+# A section that Quiesce only stores is sent in one message.
+MAX_PRESERVED_BYTES = 8 * MEBIBYTE
+_RID_LIST_SECTIONS = frozenset({"brokenRids", "flatRecords"})
+
+
+class ImportClient(Protocol):
+    """The methods of quiesce.client.AsyncClient that an import uses."""
+
+    async def list_databases(self, *, all: bool = False) -> list[Database]: ...  # noqa: A002, D102
+    async def create_database(self, name: str, *, importing: bool = False) -> Database: ...  # noqa: D102
+    async def drop_database(self, name: str) -> None: ...  # noqa: D102
+    async def database(self, name: str) -> Database: ...  # noqa: D102
+    async def alter_schema(  # noqa: D102
+        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+    ) -> Database: ...
+    async def publish_database(self, name: str, *, replaces: str = "") -> Database: ...  # noqa: D102
+    async def write(  # noqa: D102
+        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
+    ) -> Sequence[object]: ...
+    async def lookup(  # noqa: D102
+        self, database: str, index_name: str, keys: Sequence[Sequence[Any]], *, limit: int = 0
+    ) -> Sequence[Matches]: ...
+
+
+@dataclass(slots=True)
+class ImportPlan:
+    """A survey, the options, and the new ids that result from both."""
+
+    survey: ExportSurvey
+    options: ImportOptions
+    rid_map: RidMap
+    # Names of record clusters that differ from the file, by the file's cluster id.
+    renamed_clusters: dict[int, str] = field(default_factory=dict)
+
+    @property
+    def remaps_links(self) -> bool:
+        """Whether links must change."""
+        return self.options.migrate_links and not self.rid_map.is_identity
+
+    @property
+    def skips_invalid_records(self) -> bool:
+        """Whether the import skips records that cannot be imported."""
+        return self.options.on_error == OnError.SKIP
+
+    def build_clusters(self) -> list[RecordCluster]:
+        """Return the record clusters with their new ids."""
+        return [
+            RecordCluster(
+                id=self.rid_map.map_cluster_id(cluster.id), name=self.renamed_clusters.get(cluster.id, cluster.name)
+            )
+            for cluster in self.survey.clusters
+        ]
+
+    def remap_class_clusters(self, original: ClassDefinition) -> ClassDefinition:
+        """Return a class with the new ids of its record clusters."""
+        definition = copy_class_with_clusters(original, map(self.rid_map.map_cluster_id, original.cluster_ids))
+        if original.HasField("default_cluster_id"):
+            definition.default_cluster_id = self.rid_map.map_cluster_id(original.default_cluster_id)
+        return definition
+
+    def build_schema_changes(self) -> Iterator[list[SchemaChange]]:
+        """Yield the schema changes for an empty database. Each list is one request.
+
+        Indexes are created before the records, so each batch updates them, and a duplicate key is reported with its
+        record.
+        """
+        classes = [self.remap_class_clusters(definition) for definition in self.survey.schema.classes]
+        changes = [SchemaChange(create_cluster=cluster) for cluster in self.build_clusters()]
+        changes += [SchemaChange(create_class=definition) for definition in classes]
+        changes += [SchemaChange(create_index=index.definition) for index in self.survey.indexes]
+        yield changes
+        for section, text in sorted(self.build_preserved_sections().items()):
+            yield [SchemaChange(preserve=PreserveSection(section=section, json=text))]
+
+    def build_preserved_sections(self) -> dict[str, bytes]:
+        """Return the sections that Quiesce only stores, as JSON by name, with the new ids."""
+        classes = {to_lower_case(definition.name): definition for definition in self.survey.schema.classes}
+        clusters = {cluster.id: cluster for cluster in self.survey.clusters}
+        raw_indexes = {
+            index.definition.name: msgspec.Raw(self._rename_index_clusters(index))
+            for index in self.survey.indexes
+            if not can_regenerate_index_json(index, classes, clusters)
+        }
+        sections = dict(self.survey.preserved)
+        if raw_indexes:
+            sections["indexes"] = msgspec.json.encode(raw_indexes)
+        if self.rid_map.is_identity:
+            return sections
+        return {section: self._remap_section_ids(section, text) for section, text in sections.items()}
+
+    def _rename_index_clusters(self, index: ExportedIndex) -> bytes:
+        if not self.renamed_clusters:
+            return index.raw
+        new_names = {
+            cluster.name: self.renamed_clusters.get(cluster.id, cluster.name) for cluster in self.survey.clusters
+        }
+        document: dict[str, Any] = dict(parse_json(index.raw))
+        if "clustersToIndex" in document:
+            document["clustersToIndex"] = [new_names.get(name, name) for name in document["clustersToIndex"]]
+        return to_json(JsonPairs(document.items())).encode()
+
+    def _remap_section_ids(self, section: str, text: bytes) -> bytes:
+        """Return a preserved section with its record ids and cluster ids as they are after the import."""
+        converter = RecordConverter(self)
+        content = parse_json(text)
+        if section in _RID_LIST_SECTIONS:
+            content = [converter.link_checker.remap_rid_text(rid) for rid in content]
+        elif section == "manualIndexes":
+            content = [_remap_manual_index_links(index, converter) for index in content]
+        elif section == "schema":
+            content = _remap_blob_clusters(content, self.rid_map.map_cluster_id)
+        return to_json(content).encode()
+
+    def check_definitions(self, database_name: str) -> None:
+        """Check that a cluster would create the database.
+
+        Raises:
+            InvalidDatabaseName, InvalidSchemaChange, UnknownClass, DefinitionTooLarge: the error of the cluster.
+        """
+        simulated = build_new_database(database_name, 0, importing=True)
+        for changes in self.build_schema_changes():
+            simulated = change_schema(
+                simulated.message, changes, next_cluster=simulated.next_cluster, next_index=simulated.next_index
+            )
+        check_definition_size(simulated.message)
+
+    def check_section_sizes(self) -> None:
+        """Check that each preserved section fits into a message. Raises FileUnusable."""
+        for section, text in self.build_preserved_sections().items():
+            if len(text) > MAX_PRESERVED_BYTES:
+                raise FileUnusable(
+                    file=self.survey.path,
+                    detail=f"section {section} has {len(text)} bytes, and the limit is {MAX_PRESERVED_BYTES}",
+                )
+
+
+def _remap_manual_index_links(manual_index: Any, converter: RecordConverter) -> Any:
+    """Return a manual index with changed links. Its entries are documents."""
+    if not isinstance(manual_index, JsonPairs):
+        return manual_index
+    checker = converter.link_checker
+    return JsonPairs(
+        (
+            key,
+            [
+                checker.walker.visit_document_links(
+                    converter.link_annotator.add_document_link_types(entry),
+                    lambda _, text: checker.remap_rid_text(text),
+                )
+                for entry in item
+            ],
+        )
+        if key == "content" and isinstance(item, list)
+        else (key, item)
+        for key, item in manual_index
+    )
+
+
+def _remap_blob_clusters(schema_json: Any, map_cluster_id: Callable[[int], int]) -> Any:
+    """Return the section `schema` with the new ids of the record clusters for blobs."""
+
+    def remap_entry(key: str, item: Any) -> Any:
+        if key == "blob-clusters" and isinstance(item, list):
+            return [JsonNumber(map_cluster_id(int(cluster_id))) for cluster_id in item]
+        return _remap_blob_clusters(item, map_cluster_id) if key == "section" else item
+
+    return (
+        JsonPairs((key, remap_entry(key, item)) for key, item in schema_json)
+        if isinstance(schema_json, JsonPairs)
+        else schema_json
+    )
+
+
+class RecordConverter:
+    """Converts the records of the file for the import.
+
+    Dates become numbers. Links get their types, and the new ids of their targets.
+
+    Args (of the constructor):
+        plan: the file, and the new ids of its records.
+        remap_links: change links to records that get new ids. A check uses the ids of the file, so it does not need
+            this.
+    """
+
+    def __init__(self, plan: ImportPlan, *, remap_links: bool = True) -> None:
+        survey, options = plan.survey, plan.options
+        types = collect_property_types(survey.record_classes)
+        map_rid = plan.rid_map.__getitem__ if plan.remaps_links and remap_links else None
+        self.plan = plan
+        self._rid_map: RidMap | None = None if plan.rid_map.is_identity else plan.rid_map
+        self.link_checker = LinkChecker(survey.is_imported, LinkWalker(types), map_rid, survey.build_known_records())
+        self.link_annotator = LinkTypeAnnotator(survey.record_classes, survey.info)
+        self.dates = DateConverter(types, load_time_zone(options.time_zone), survey.info.exporter_version)
+
+    def convert(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
+        """Return the records to import, converted. They still have their ids from the file."""
+        converted = self.link_checker.check_and_remap_links(
+            self.link_annotator.add_link_types(
+                self.dates.convert_dates(self.plan.survey.filter_imported_records(records))
+            )
+        )
+        # An export escapes every character that is not ASCII. So a record that a node has accepted may be too large.
+        return [
+            record._replace(body=minimize_json_escapes(record.body))
+            if len(record.body) > RECORD_BYTES and record.kind == DOCUMENT
+            else record
+            for record in converted
+        ]
+
+    def map_record_ids(self, records: Sequence[ExportedRecord]) -> list[tuple[int, int]]:
+        """Return the new ids of records."""
+        rid_map = self._rid_map
+        return [rid_map[record[:2]] for record in records] if rid_map else [record[:2] for record in records]
+
+
+def build_rid_map_for_new_database(survey: ExportSurvey, options: ImportOptions) -> RidMap:
+    """Return the new ids for an import into an empty database."""
+    if options.preserve_cluster_ids:
+        return RidMap(
+            survey.rids, {cluster.id: cluster.id for cluster in survey.clusters}, dense=not options.preserve_rids
+        )
+    # OrientDB's own record clusters keep their ids. Otherwise, OrientDB could not import an export of this database.
+    clusters = {
+        cluster.id: BUILTIN_CLUSTER_IDS[to_lower_case(cluster.name)]
+        for cluster in survey.clusters
+        if to_lower_case(cluster.name) in BUILTIN_CLUSTER_IDS
+    }
+    other_ids = sorted(cluster.id for cluster in survey.clusters if cluster.id not in clusters)
+    clusters |= {old: new for new, old in enumerate(other_ids, len(BUILTIN_CLUSTER_IDS))}
+    return RidMap(survey.rids, clusters, dense=not options.preserve_rids)
+
+
+def add_unknown_clusters(
+    rid_map: RidMap, max_dangling_positions: Mapping[int, int], used_cluster_ids: set[int]
+) -> RidMap:
+    """Return a map that also gives free ids to the record clusters that only dangling links name."""
+    clusters = dict(rid_map.clusters)
+    used = used_cluster_ids | set(clusters.values())
+    for old in sorted(max_dangling_positions.keys() - clusters.keys()):
+        new = old
+        if new in used:
+            new = max(used) + 1
+        used.add(new)
+        clusters[old] = new
+    return RidMap(rid_map.rids, clusters, dense=rid_map.dense)
+
+
+def reserve_dangling_ids(plan: ImportPlan, max_dangling_positions: Mapping[int, int]) -> list[SchemaChange]:
+    """Return the schema changes that reserve all ids up to the greatest one that a dangling link names.
+
+    Args:
+        plan: the plan of the import.
+        max_dangling_positions: the greatest position in a dangling link, by the file's cluster id.
+    """
+    changes = []
+    for cluster, position in sorted(max_dangling_positions.items()):
+        new_cluster, new_position = (
+            plan.rid_map[cluster, position] if plan.options.migrate_links else (cluster, position)
+        )
+        if new_cluster <= MAX_CLUSTER_ID and new_position <= MAX_CHOSEN_POSITION:
+            changes.append(SchemaChange(reserve_ids=ReserveIds(cluster=new_cluster, next_position=new_position + 1)))
+    return changes
+
+
+MAPPING_CLASS = "___exportImportRIDMap"
+MAPPING_CLUSTER = "___exportimportridmap"
+MAPPING_INDEX = "___exportImportRIDMapIndex"
+
+
+def build_rid_mapping_class(cluster_id: int) -> ClassDefinition:
+    """Return the definition of the class, as in engines from 3.2.30 on."""
+    return ClassDefinition(
+        name=MAPPING_CLASS,
+        cluster_ids=[cluster_id],
+        default_cluster_id=cluster_id,
+        properties=[PropertyDefinition(name="key", type="STRING"), PropertyDefinition(name="value", type="LINK")],
+    )
+
+
+def build_rid_mapping_index() -> IndexDefinition:
+    """Return the index that finds a record by its old id."""
+    field = IndexField(name="key", key_type="STRING", collate="default", by=IndexField.BY_VALUE)
+    return IndexDefinition(
+        name=MAPPING_INDEX, type="DICTIONARY", class_name=MAPPING_CLASS, fields=[field], maintained=True
+    )
+
+
+def generate_rid_mapping_records(survey: ExportSurvey, rid_map: RidMap, cluster: int) -> Iterator[ExportedRecord]:
+    """Yield a mapping record for each record of the file whose id changes."""
+    position = 0
+    for old, new in rid_map.iter_changed_rids():
+        if not survey.is_imported(old) or old[0] >= FIRST_NEW_CLUSTER:
+            continue
+        text = '{{"@class":"{}","key":"#{}:{}","value":"#{}:{}","@fieldTypes":"value=x"}}'.format(
+            MAPPING_CLASS, *old, *new
+        )
+        yield ExportedRecord(cluster, position, 1, RecordKind.RECORD_KIND_DOCUMENT, text.encode("ascii"), offset=0)
+        position += 1

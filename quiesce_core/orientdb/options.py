@@ -1,0 +1,384 @@
+"""The options of imports and exports. Each is declared once, as a field of ImportOptions or ExportOptions.
+
+A declaration contains the name of the option in OrientDB's console, its flag on the command line, and the help. So the
+console, the command line and the coordinator all read the same table.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, fields, replace
+from enum import StrEnum
+from typing import Any, Final, TypeVar
+
+from quiesce.errors import InvalidOption
+from quiesce.unicode import to_lower_case
+
+_BOOLEANS = {"true": True, "false": False}
+
+
+def parse_bool(text: str) -> bool:
+    """Read `true` or `false`. Raises ValueError."""
+    if to_lower_case(text) not in _BOOLEANS:
+        raise ValueError(f"`{text}` is neither true nor false")
+    return _BOOLEANS[to_lower_case(text)]
+
+
+def parse_name_list(text: str) -> frozenset[str]:
+    """Return the names in a list separated by blanks or commas. Raises ValueError if it is empty."""
+    names = frozenset(re.split(r"[\s,]+", text.strip())) - {""}
+    if not names:
+        raise ValueError("it names none")
+    return names
+
+
+def build_range_parser(allowed: range) -> Callable[[str], int]:
+    """Return a function that reads a number from a range. It raises ValueError."""
+
+    def parse_number(text: str) -> int:
+        if not text.isdecimal() or int(text) not in allowed:
+            raise ValueError(f"use a number from {allowed[0]} to {allowed[-1]}")
+        return int(text)
+
+    return parse_number
+
+
+@dataclass(frozen=True, slots=True)
+class OptionSpec:
+    """How users write one field of ImportOptions or ExportOptions."""
+
+    # The name in OrientDB's console, without the dash. Empty: only the command line has the option.
+    name: str
+    # The flag of the command line, without the dashes.
+    flag: str
+    # Empty: the command line does not have the flag.
+    help: str
+    # Converts the text of a value. Raises ValueError.
+    parse: Callable[[str], Any]
+    metavar: str
+    # Other fields that change as well, unless the value is false.
+    implies: Mapping[str, Any]
+    # Only `--help-all` lists the flag.
+    advanced: bool
+
+
+_BETWEEN_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+
+
+def declare_option(
+    default: Any,
+    name: str,
+    help: str = "",  # noqa: A002 - as click names it
+    *,
+    flag: str = "",
+    parse: Callable[[str], Any] = parse_bool,
+    metavar: str = "BOOL",
+    implies: Mapping[str, Any] | None = None,
+    advanced: bool = False,
+) -> Any:
+    """Declare a field that users can set. By default, the flag is derived from the name: `--preserve-rids`."""
+    flag = flag or to_lower_case(_BETWEEN_WORDS.sub("-", name))
+    return field(
+        default=default, metadata={"option": OptionSpec(name, flag, help, parse, metavar, implies or {}, advanced)}
+    )
+
+
+def declare_name_list_option(default: frozenset[str] | None, name: str, help: str, **kwargs: Any) -> Any:  # noqa: A002
+    """Declare a field with a set of names. The flag is repeatable and takes one name."""
+    return declare_option(default, name, help, parse=parse_name_list, metavar="NAME", **kwargs)
+
+
+OptionsT = TypeVar("OptionsT")
+
+
+def list_declared_options(options_class: type[Any]) -> Iterator[tuple[str, Any, OptionSpec]]:
+    """Yield the name, the default and the declaration of each field that users can set."""
+    for option_field in fields(options_class):
+        if "option" in option_field.metadata:
+            yield option_field.name, option_field.default, option_field.metadata["option"]
+
+
+_OPTION_TOKEN: Final = re.compile(r"""\s*-([A-Za-z]+)(?:\s*=\s*("[^"]*"|'[^']*'|[^\s"']+))?(?=\s|$)""")
+
+
+def parse_options(
+    text: str, options: OptionsT, *, presets: Mapping[str, Mapping[str, Any]], ineffective: Mapping[str, str]
+) -> OptionsT:
+    """Parse options in the syntax of OrientDB's console, such as `-merge=true -includeClass="A B"`.
+
+    As in OrientDB, names are not case-sensitive, and later options override earlier ones. Unlike in OrientDB, an
+    unknown option is an error, and an option without a value means true.
+
+    Args:
+        text: the text after the file name.
+        options: the options to start from.
+        presets: options without a value that set several fields.
+        ineffective: options that have no effect, each with the reason. They are listed in the field `without_effect`.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    specs_by_name = {
+        to_lower_case(spec.name): (name, spec) for name, _, spec in list_declared_options(type(options)) if spec.name
+    }
+    changes: dict[str, Any] = {}
+    without_effect: list[str] = []
+    offset = 0
+    while text[offset:].strip():
+        match = _OPTION_TOKEN.match(text, offset)
+        if not match:
+            word = text[offset:].split(maxsplit=1)[0]
+            raise InvalidOption(option=word, detail="it does not have the form `-name=value`")
+        offset = match.end()
+        name, value = match[1], (match[2] or "").strip("\"'")
+        lower_name = to_lower_case(name)
+        if lower_name in presets:
+            changes |= presets[lower_name]
+        elif lower_name in specs_by_name:
+            field_name, spec = specs_by_name[lower_name]
+            try:
+                # Only a list of names needs a value.
+                changes[field_name] = spec.parse(
+                    "true" if match[2] is None and spec.parse is not parse_name_list else value
+                )
+            except ValueError as error:
+                raise InvalidOption(option=match[0].strip(), detail=error) from error
+            if changes[field_name]:
+                changes |= spec.implies
+        elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
+            without_effect.append(f"-{name}: {reason}")
+        else:
+            names = ", ".join(f"-{spec.name}" for _, spec in specs_by_name.values())
+            raise InvalidOption(option=match[0].strip(), detail=f"use one of {names}")
+    return replace(options, **changes, without_effect=tuple(without_effect))  # type: ignore[type-var]
+
+
+class OnError(StrEnum):
+    """How to treat a record that cannot be imported."""
+
+    STOP = "stop"
+    SKIP = "skip"
+
+
+def _parse_on_error(text: str) -> OnError:
+    # OrientDB's option -ignoreFailedRecords is true or false.
+    return OnError({"true": "skip", "false": "stop"}.get(to_lower_case(text), to_lower_case(text)))
+
+
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    """The options of an import. The defaults import the whole file as a new database. Names are not case-sensitive.
+
+    If a caller of a coordinator must be able to set an option, `ImportSettings` in transfer.proto has it too.
+    """
+
+    merge: bool = declare_option(False, "merge", "Add the records to an existing database.")
+    # Read and check everything, and report. Write nothing.
+    dry_run: bool = declare_option(False, "dryRun", "Write nothing. Check the file, and fail as the import would.")
+    on_error: OnError = declare_option(  # noqa: RUF009 - it declares a field
+        OnError.STOP, "ignoreFailedRecords", "What to do if a record cannot be imported (default: stop).",
+        flag="on-error", parse=_parse_on_error, metavar="stop|skip",
+    )  # fmt: skip
+    # OrientDB wrote such dates in the time zone of its database.
+    time_zone: str = declare_option(
+        "UTC", "timeZone", "Time zone of dates that the file has as text (default: UTC).", parse=str, metavar="NAME"
+    )
+    # None: all classes.
+    include_classes: frozenset[str] | None = declare_name_list_option(
+        None, "includeClass", "Import only records of this class. Repeatable."
+    )
+    exclude_classes: frozenset[str] = declare_name_list_option(
+        frozenset(), "excludeClass", "Import no records of this class. Repeatable."
+    )
+    include_clusters: frozenset[str] | None = declare_name_list_option(
+        None, "includeCluster", "Import only this record cluster. Repeatable."
+    )
+    exclude_clusters: frozenset[str] = declare_name_list_option(
+        frozenset(), "excludeCluster", "Do not import this record cluster. Repeatable."
+    )
+    include_records: bool = declare_option(True, "includeRecords", "false: import only the definitions.", advanced=True)
+    include_indexes: bool = declare_option(
+        True, "includeIndexDefinitions", "false: import no indexes.", flag="include-indexes", advanced=True
+    )
+    include_manual_indexes: bool = declare_option(
+        True, "includeManualIndexes", "false: import no manual indexes.", advanced=True
+    )
+    # Keep the positions of the file. False: number the records of each record cluster from 0.
+    preserve_rids: bool = declare_option(
+        True, "preserveRids", "false: number the records of each record cluster from 0.", advanced=True
+    )
+    # Keep the cluster ids of the file if they are free.
+    preserve_cluster_ids: bool = declare_option(
+        True, "preserveClusterIDs", "false: give new ids to all record clusters.", flag="preserve-cluster-ids",
+        advanced=True,
+    )  # fmt: skip
+    # Change links to records that get new ids.
+    migrate_links: bool = declare_option(
+        True, "migrateLinks", "false: links keep the ids of the file, even if records get new ones.", advanced=True
+    )
+    # False: store the changed ids in the class `___exportImportRIDMap`.
+    delete_rid_mapping: bool = declare_option(
+        True, "deleteRIDMapping", "false: list the changed ids in the class `___exportImportRIDMap`.", advanced=True
+    )
+    # First drop the remains of an interrupted import.
+    discard_unfinished: bool = declare_option(
+        False, "discardUnfinished", "First delete what an interrupted import of this database has left."
+    )
+    # Replace an existing database that has no records. It stays as it is until the import is complete.
+    replace_empty: bool = False
+    # Options in OrientDB's syntax that were given but have no effect in Quiesce, each with the reason.
+    without_effect: tuple[str, ...] = field(default=(), compare=False)
+
+
+_WITHOUT_EFFECT: Final = {
+    "rebuildindexes": "indexes are always up to date",
+    "includeinfo": "the section `info` is always kept",
+    "includeclusterdefinitions": "record clusters are created if records or classes need them",
+    "includeschema": "the classes of the records are always created",
+    "includesecurity": 'users and roles are records; leave them out with -excludeClass="OUser ORole"',
+    "uselinefeedforrecords": "any white space is read",
+    "backwardcompatmode": "all versions of the format are read",
+    "compressionlevel": "gzip of any level is read",
+    "compressionbuffer": "gzip of any level is read",
+    "format=orientdb": "it is the only format",
+}
+
+
+def parse_import_options(text: str, options: ImportOptions | None = None) -> ImportOptions:
+    """Parse the options of OrientDB's `IMPORT DATABASE`, such as `-merge=true -preserveRids=false`.
+
+    Args:
+        text: the text after the file name.
+        options: the options to start from.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    return parse_options(text, options or ImportOptions(), presets={}, ineffective=_WITHOUT_EFFECT)
+
+
+@dataclass(frozen=True, slots=True)
+class EngineVersion:
+    """A version of OrientDB, with the version numbers that its exports contain."""
+
+    version: str
+    release: str
+    exporter_version: int
+    storage_config_version: int
+    # Further record clusters that have a fixed id, because a new database of this version has them.
+    fixed_clusters: tuple[tuple[str, int], ...] = ()
+    # Index algorithms that this version does not have, each with the one to write in the file.
+    algorithms: tuple[tuple[str, str], ...] = ()
+
+
+# Record clusters that every OrientDB database has, with their ids. The importer cannot change these ids.
+BUILTIN_CLUSTER_IDS: Final = {"internal": 0, "index": 1, "manindex": 2, "default": 3}
+_BEFORE_POLICIES: Final = (("orole", 4), ("ouser", 5))
+_BEFORE_CELL_BTREE: Final = (("CELL_BTREE", "SBTREE"),)
+
+ENGINES: Final = {
+    engine.version: engine
+    for engine in (
+        EngineVersion("2.2", "2.2.37", 12, 18, _BEFORE_POLICIES, _BEFORE_CELL_BTREE),
+        EngineVersion("3.0", "3.0.43", 12, 22, _BEFORE_POLICIES, _BEFORE_CELL_BTREE),
+        EngineVersion("3.1", "3.1.20", 12, 23),
+        EngineVersion("3.2", "3.2.34", 13, 23),
+    )
+}
+DEFAULT_ENGINE: Final = ENGINES["3.2"]
+
+
+def parse_engine_version(version: str) -> EngineVersion:
+    """Return an engine by its version, such as `3.2`. Raises ValueError."""
+    if version not in ENGINES:
+        raise ValueError(f"use one of {', '.join(ENGINES)}")
+    return ENGINES[version]
+
+
+# OrientDB's default, the fastest level.
+DEFAULT_LEVEL: Final = 1
+DEFAULT_BUFFER_BYTES: Final = 1 << 20
+_LEVELS: Final = range(10)
+_BUFFER_BYTES: Final = range(512, (64 << 20) + 1)
+_IMPLIES_RECORDS: Final = {"records": True}
+
+
+@dataclass(frozen=True, slots=True)
+class ExportOptions:
+    """The content and the form of an export. Names are not case-sensitive."""
+
+    # The sections of the file. The command line sets them with `--only` and `--without`.
+    info: bool = declare_option(True, "includeInfo")
+    clusters: bool = declare_option(True, "includeClusterDefinitions")
+    # As in OrientDB, the schema turns on the sections that it needs.
+    schema: bool = declare_option(True, "includeSchema", implies={"clusters": True, "info": True})
+    records: bool = declare_option(True, "includeRecords")
+    indexes: bool = declare_option(True, "includeIndexDefinitions")
+    manual_indexes: bool = declare_option(True, "includeManualIndexes")
+    # None: all classes. As in OrientDB, an include filter turns on the export of records.
+    include_classes: frozenset[str] | None = declare_name_list_option(
+        None, "includeClass", "Export only records of this class. Repeatable.", implies=_IMPLIES_RECORDS
+    )
+    exclude_classes: frozenset[str] = declare_name_list_option(
+        frozenset(), "excludeClass", "Export no records of this class. Repeatable."
+    )
+    include_clusters: frozenset[str] | None = declare_name_list_option(
+        None, "includeCluster", "Export only this record cluster. Repeatable.", implies=_IMPLIES_RECORDS
+    )
+    exclude_clusters: frozenset[str] = declare_name_list_option(
+        frozenset(), "excludeCluster", "Do not export this record cluster. Repeatable."
+    )
+    # Users, roles and policies. None: export them if the database has them. False: leave them out. True: also create
+    # the role `admin` if the database has no roles.
+    security: bool | None = declare_option(
+        None, "includeSecurity", "Include users and roles (default: if the database has them).", flag="security"
+    )
+    # Creates the user `admin` with this password, if `security` is True and the database has no roles.
+    admin_password: str | None = field(default=None, repr=False)
+    engine: EngineVersion = declare_option(  # noqa: RUF009 - it declares a field
+        DEFAULT_ENGINE, "", "Version that will import the file: 2.2, 3.0, 3.1 or 3.2 (default).",
+        flag="orientdb-version", parse=parse_engine_version, metavar="VERSION",
+    )  # fmt: skip
+    # Compression level of gzip, 0 to 9.
+    level: int = declare_option(
+        DEFAULT_LEVEL, "compressionLevel", "Compression level (default: 1, the fastest).",
+        flag="level", parse=build_range_parser(_LEVELS), metavar="0-9", advanced=True,
+    )  # fmt: skip
+    # The size of the write buffer.
+    buffer_bytes: int = declare_option(
+        DEFAULT_BUFFER_BYTES, "compressionBuffer", parse=build_range_parser(_BUFFER_BYTES)
+    )
+    line_feeds: bool = declare_option(
+        False, "useLineFeedForRecords", "Write each record on its own line.", flag="line-feeds", advanced=True
+    )
+    # Options in OrientDB's syntax that were given but have no effect in Quiesce, each with the reason.
+    without_effect: tuple[str, ...] = field(default=(), compare=False)
+
+    def __post_init__(self) -> None:
+        """Convert names to lower case."""
+        for name in ("include_classes", "exclude_classes", "include_clusters", "exclude_clusters"):
+            names = getattr(self, name)
+            if names is not None:
+                object.__setattr__(self, name, frozenset(map(to_lower_case, names)))
+
+
+SECTIONS: Final = ("info", "clusters", "schema", "records", "indexes", "manual_indexes")
+
+
+def parse_export_options(text: str, options: ExportOptions | None = None) -> ExportOptions:
+    """Parse the options of OrientDB's `EXPORT DATABASE`, such as `-excludeAll -includeSchema=true`.
+
+    Args:
+        text: the text after the file name.
+        options: the options to start from.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    return parse_options(
+        text,
+        options or ExportOptions(),
+        presets={"excludeall": dict.fromkeys(SECTIONS, False)},
+        ineffective={"preserverids": "an export always keeps the record ids"},
+    )

@@ -1,0 +1,501 @@
+"""Read an export as a stream of sections and records. Memory is bounded by the largest of them.
+
+An export of OrientDB as a whole is not JSON: it has double commas and record ids without quotes. The values in it are
+JSON. Rust code cuts out records in the form that engines write. For all other values, the C scanner of the standard
+library finds the end. It works on a Latin-1 view of the bytes, in which each character is one byte.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn, Self
+
+from isal import igzip_lib
+
+from quiesce.errors import FileUnusable, MalformedExport, TruncatedExport
+from quiesce_core._native import cut_records
+from quiesce_core.orientdb.record_ids import TemporaryRidAllocator
+from quiesce_core.orientdb.record_text import (
+    DOCUMENT,
+    ExportedRecord,
+    Irregularities,
+    RecordParseError,
+    has_lone_surrogate,
+    parse_record,
+)
+
+CHUNK_BYTES = 1 << 20
+GZIP_MAGIC = b"\x1f\x8b"
+_BOM = b"\xef\xbb\xbf"
+
+
+class DamagedStream(Exception):
+    """The compressed data is damaged. The reader adds the position and raises MalformedExport."""
+
+
+class ByteSource:
+    """Reads an export, gzip or plain, as one stream of bytes.
+
+    `file_bytes` is the size of the file, and `consumed_bytes` the number of bytes read so far, for a progress bar.
+    Raises FileUnusable if the file cannot be opened or read, and DamagedStream if the compressed data is damaged.
+    """
+
+    def __init__(self, path: Path, *, chunk_bytes: int = CHUNK_BYTES) -> None:
+        self.path = path
+        self.consumed_bytes = 0
+        # The length of the byte order mark before the first chunk, which is left out.
+        self.bom_bytes = 0
+        self._chunk_bytes = chunk_bytes
+        self._pending = b""
+        self._ended = False
+        self._truncated = False
+        self._started = False
+        try:
+            # An export is read several times. The second read of a FIFO would block forever.
+            if path.exists() and not path.is_file():
+                raise FileUnusable(file=path, detail="it is not a regular file")
+            self._file = path.open("rb")
+            self.file_bytes = path.stat().st_size
+            self._gzip = _create_gzip_decompressor() if self._file.peek(2)[:2] == GZIP_MAGIC else None
+        except OSError as error:
+            raise FileUnusable(file=path, detail=error.strerror or error) from error
+
+    def close(self) -> None:
+        """Close the file."""
+        self._file.close()
+
+    @property
+    def complete(self) -> bool:
+        """Whether the compressed data ended properly. Valid only after the last chunk."""
+        return not self._truncated
+
+    def read_chunk(self) -> bytes:
+        """Return the next bytes, or b"" at the end of the file. `complete` then tells whether the file is complete."""
+        if self._started:
+            return self._read_uncompressed()
+        self._started = True
+        head = b""
+        while len(head) < len(_BOM) and (data := self._read_uncompressed()):
+            head += data
+        if not head.startswith(_BOM):
+            return head
+        self.bom_bytes = len(_BOM)
+        return head[len(_BOM) :] or self._read_uncompressed()
+
+    def _read_uncompressed(self) -> bytes:
+        return self._read_file_chunk() if self._gzip is None else self._decompress_chunk(self._gzip)
+
+    def _read_file_chunk(self) -> bytes:
+        try:
+            data = self._file.read(self._chunk_bytes)
+        except OSError as error:
+            raise FileUnusable(file=self.path, detail=error.strerror or error) from error
+        self.consumed_bytes += len(data)
+        return data
+
+    def _decompress_chunk(self, gzip: igzip_lib.IgzipDecompressor) -> bytes:
+        while not self._ended:
+            if gzip.eof:
+                gzip = self._start_next_gzip_member(gzip.unused_data)
+                continue
+            compressed = b""
+            if gzip.needs_input:
+                compressed, self._pending = self._pending or self._read_file_chunk(), b""
+                self._ended = self._truncated = not compressed
+            try:
+                data = gzip.decompress(compressed, self._chunk_bytes)
+            except igzip_lib.IsalError as error:  # type: ignore[misc]  # a class, although its stub says otherwise
+                raise DamagedStream(f"its gzip compression is damaged ({error})") from error
+            if data:
+                return data
+        return b""
+
+    def _start_next_gzip_member(self, unused_data: bytes) -> igzip_lib.IgzipDecompressor:
+        """Start the next member. Gzip files may be concatenated, and zeros after the last member are padding."""
+        unused_data = unused_data.lstrip(b"\0") or self._read_file_chunk().lstrip(b"\0")
+        if unused_data and not unused_data.startswith(GZIP_MAGIC[: len(unused_data)]):
+            raise DamagedStream("something follows its gzip compression")
+        self._ended = not unused_data
+        self._pending = unused_data
+        self._gzip = _create_gzip_decompressor()
+        return self._gzip
+
+
+def _create_gzip_decompressor() -> igzip_lib.IgzipDecompressor:
+    return igzip_lib.IgzipDecompressor(flag=igzip_lib.DECOMP_GZIP)
+
+
+# The same as ExportedRecord._make, but in C.
+_make_record = functools.partial(tuple.__new__, ExportedRecord)
+# The longest accepted value: more than a record of the maximum size with every character escaped.
+MAX_VALUE_BYTES = 64 << 20
+
+_SPACE = re.compile(r"[ \t\r\n]*")
+_SPACE_OR_COMMAS = re.compile(r"[ \t\r\n,]*")
+# A syntax error this close to the end of the buffer may only mean that the buffer ends inside a token. The longest such
+# tokens are `-Infinit` and `\u00e`.
+_MAX_PARTIAL_TOKEN_CHARS = 12
+_PARTIAL_NUMBER = re.compile(r"[0-9.eE+-]{0,3}\Z")
+_PARTIAL_TOKEN = re.compile(
+    r"|t|tr|tru|f|fa|fal|fals|n|nu|nul|N|Na|-?(?:I|In|Inf|Infi|Infin|Infini|Infinit)|[-+.eE0-9]+|u[0-9a-fA-F]{0,4}"
+)
+
+
+# The start of a record as engines write it. Used to find the id of a record with an error.
+_RECORD_START = re.compile(
+    rb'[ \t\r\n,]*\{(?:\s*"@[A-Za-z]{1,20}"\s*:\s*(?:"[^"\\]{0,100}"|[0-9]{1,20})\s*,){0,4}?'
+    rb'\s*"@rid"\s*:\s*"(#\d{1,5}:\d{1,19})"'
+)
+
+
+def _ignore_number(_: str) -> None:
+    return None
+
+
+class ExportScanner:
+    """A cursor in the text of an export.
+
+    `section` is the name of the current section, for errors. `offset` is the position of the cursor in the unpacked
+    text.
+    """
+
+    def __init__(
+        self, source: ByteSource, *, value_bytes: int = MAX_VALUE_BYTES, new_ids: TemporaryRidAllocator | None = None
+    ) -> None:
+        self.section = "(start)"
+        self._new_ids = new_ids
+        self.irregularities = Irregularities()
+        self._source = source
+        self._value_bytes = value_bytes
+        self._data = b""
+        self._text = ""
+        self._cursor = 0
+        self._buffer_offset = 0
+        self._started = False
+        # Returns a value and its end. Raises StopIteration with a position if there is no value.
+        self._scan: Callable[[str, int], tuple[object, int]] = json.JSONDecoder(
+            # Numbers are only skipped. Converting them could lose digits or overflow.
+            parse_float=_ignore_number,
+            parse_int=_ignore_number,
+            parse_constant=_ignore_number,
+        ).scan_once  # type: ignore[attr-defined]  # not in its stub
+
+    @property
+    def offset(self) -> int:
+        """The position of the cursor in bytes, from the start of the unpacked file."""
+        return self._buffer_offset + self._cursor
+
+    def raise_malformed(self, detail: object, offset: int | None = None) -> NoReturn:
+        """Raise MalformedExport for the current position, or for `offset`."""
+        error_offset = self.offset if offset is None else offset
+        record = self._peek_record_id()
+        if record and record not in str(detail):
+            detail = f"record {record}: {detail}"
+        raise MalformedExport(
+            file=self._source.path, detail=detail, byte=error_offset, section=self.section, record=record
+        )
+
+    def raise_truncated(self) -> NoReturn:
+        """Raise TruncatedExport for the end of the file."""
+        record = self._peek_record_id()
+        raise TruncatedExport(
+            file=self._source.path,
+            byte=self._buffer_offset + len(self._data),
+            section=self.section,
+            record=f", record {record}" if record else "",
+        )
+
+    def _peek_record_id(self) -> str:
+        """Return the id of the record at the cursor, or "" if there is no record or its id is not near its start."""
+        match = _RECORD_START.match(self._data, self._cursor) if self.section == "records" else None
+        return match[1].decode() if match else ""
+
+    def _refill_buffer(self, min_bytes: int = 1) -> bool:
+        """Read more of the file, and drop the text before the cursor. Return False at the end of the file."""
+        parts = [self._data[self._cursor :]]
+        bytes_read = 0
+        while bytes_read < min_bytes:
+            try:
+                chunk = self._source.read_chunk()
+            except DamagedStream as error:
+                self.raise_malformed(error, self._buffer_offset + len(self._data) + bytes_read)
+            if not chunk:
+                break
+            parts.append(chunk)
+            bytes_read += len(chunk)
+        if not bytes_read:
+            return False
+        self._buffer_offset = self._buffer_offset + self._cursor if self._started else self._source.bom_bytes
+        self._started = True
+        self._data = b"".join(parts)
+        self._text = self._data.decode("latin-1")
+        self._cursor = 0
+        return True
+
+    def peek(self, *, skip_commas: bool = False) -> str:
+        """Skip white space (and commas). Return the next character without consuming it, or "" at the end."""
+        skip_pattern = _SPACE_OR_COMMAS if skip_commas else _SPACE
+        while True:
+            match = skip_pattern.match(self._text, self._cursor)
+            self._cursor = match.end() if match else self._cursor
+            if self._cursor < len(self._text):
+                return self._text[self._cursor]
+            if not self._refill_buffer():
+                return ""
+
+    def expect_character(self, expected: str, description: str) -> None:
+        """Consume one character. Raises MalformedExport if it is not the expected one, TruncatedExport at the end."""
+        actual = self.peek()
+        if not actual:
+            self.raise_truncated()
+        if actual != expected:
+            self.raise_malformed(f"{description} expected, {actual!r} found")
+        self._cursor += 1
+
+    def skip_character(self) -> None:
+        """Consume the character that `peek` returned."""
+        self._cursor += 1
+
+    def read_json_value(self) -> tuple[int, bytes]:
+        """Consume one JSON value. Return its position and its text.
+
+        Braces, strings and numbers are complete, but the encoding is not checked. Raises MalformedExport,
+        TruncatedExport, and FileUnusable if the value is too large.
+        """
+        if not self.peek():
+            self.raise_truncated()
+        while True:
+            start = self._cursor
+            try:
+                _, end = self._scan(self._text, start)
+            except StopIteration as error:
+                self._read_more_or_raise(json.JSONDecodeError("Expecting value", self._text, error.value))
+                continue
+            except json.JSONDecodeError as error:
+                self._read_more_or_raise(error)
+                continue
+            except RecursionError:
+                self.raise_malformed("a value is nested too deeply")
+            # A number may continue after the end of the buffer. At the end of the buffer, the scanner reads `-0.` as
+            # `-0` and `1e+` as `1`.
+            if self._text[end - 1] not in '"}]' and _PARTIAL_NUMBER.match(self._text, end) and self._refill_buffer():
+                continue
+            self._cursor = end
+            return self._buffer_offset + start, self._data[start:end]
+
+    def _read_more_or_raise(self, error: json.JSONDecodeError) -> None:
+        """Read more if the value may just be incomplete, otherwise raise. The buffer doubles, for linear cost."""
+        unterminated = error.msg.startswith("Unterminated string")
+        if not unterminated and error.pos < len(self._text) - _MAX_PARTIAL_TOKEN_CHARS:
+            self._raise_syntax_error(error)
+        buffered_bytes = len(self._text) - self._cursor
+        if buffered_bytes > self._value_bytes:
+            raise FileUnusable(
+                file=self._source.path,
+                detail=f"one value in section {self.section}, at byte {self.offset}, is larger than "
+                f"{self._value_bytes} bytes",
+            )
+        if not self._refill_buffer(buffered_bytes):
+            if not unterminated and not _PARTIAL_TOKEN.fullmatch(self._text, error.pos):
+                self._raise_syntax_error(error)
+            self.raise_truncated()
+
+    def _raise_syntax_error(self, error: json.JSONDecodeError) -> NoReturn:
+        self.raise_malformed(error.msg[0].lower() + error.msg[1:], self._buffer_offset + error.pos)
+
+    def read_record_batches(
+        self, batch_size: int, on_malformed: Callable[[int, str, RecordParseError], None] | None = None
+    ) -> Iterator[list[ExportedRecord]]:
+        """Consume the records of an array up to its end, from after its opening bracket.
+
+        Yields lists of at most `most` records.
+
+        Records are separated by one or more commas. Raises the errors of `read_json_value`, and MalformedExport for a
+        value that is not a record. If `on_malformed` is given, it is called for such a value instead, with byte offset,
+        id or "", and error.
+        """
+        separated = True
+        while True:
+            # The fast way, for nearly all records. It stops before a record that is unusual, damaged, or incomplete in
+            # the buffer.
+            rows, self._cursor, separated, extra_commas, repeated_field_types = cut_records(
+                self._data, self._cursor, self._buffer_offset, separated, batch_size, DOCUMENT
+            )
+            self.irregularities.add("extra commas between records", extra_commas)
+            self.irregularities.add("@fieldTypes twice in a document", repeated_field_types)
+            if rows:
+                yield list(map(_make_record, rows))
+                continue
+            # The cursor is before such a record, before the end of the array, or at the end of the buffer.
+            while (character := self.peek()) == ",":
+                self._cursor += 1
+                if separated:
+                    self.irregularities.add("extra commas between records")
+                separated = True
+            if not character:
+                self.raise_truncated()
+            if character == "]":
+                self._cursor += 1
+                return
+            if character != "{":
+                self.raise_malformed(f"a record expected, {character!r} found")
+            if not separated:
+                self.raise_malformed("a comma or the end of the records expected")
+            offset, text = self.read_json_value()
+            separated = False
+            try:
+                record = parse_record(text, offset, self.irregularities, self._new_ids)
+            except RecordParseError as error:
+                record_end, self._cursor = self._cursor, offset - self._buffer_offset
+                if on_malformed is None:
+                    self.raise_malformed(error)
+                on_malformed(offset, self._peek_record_id(), error)
+                self._cursor = record_end
+            else:
+                yield [record]
+
+    def read_until(self, terminator: str) -> tuple[int, bytes]:
+        """Consume everything up to and including the character `terminator`. Return its position and its text."""
+        while (end_index := self._text.find(terminator, self._cursor)) < 0:
+            if len(self._text) - self._cursor > self._value_bytes:
+                raise FileUnusable(file=self._source.path, detail=f"section {self.section} is too large")
+            if not self._refill_buffer():
+                self.raise_truncated()
+        start, self._cursor = self._cursor, end_index + 1
+        return self._buffer_offset + start, self._data[start : end_index + 1]
+
+
+BATCH_RECORDS = 1_000
+_SECTION_NAME = re.compile(rb'"([^"\\]{0,200})"')
+
+
+@dataclass(frozen=True, slots=True)
+class ExportSection:
+    """A top-level section other than `read_record_batches`, as text."""
+
+    name: str
+    text: bytes
+    # The byte offset of its value in the unpacked file.
+    offset: int
+
+
+class ExportReader:
+    """Iterates over an export in the order of the file. Each item is a Section or a list of records.
+
+    It reads gzip and plain text, with any white space and any order of sections and keys. Memory is bounded by the
+    largest record and section.
+
+    Raises MalformedExport, TruncatedExport and FileUnusable. After an error, the items before it are incomplete data.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        chunk_bytes: int = CHUNK_BYTES,
+        value_bytes: int = MAX_VALUE_BYTES,
+        batch_records: int = BATCH_RECORDS,
+        on_malformed: Callable[[int, str, RecordParseError], None] | None = None,
+        new_ids: TemporaryRidAllocator | None = None,
+    ) -> None:
+        self._source = ByteSource(path, chunk_bytes=chunk_bytes)
+        self._scanner = ExportScanner(self._source, value_bytes=value_bytes, new_ids=new_ids)
+        self._batch_records = batch_records
+        # Called with the byte offset, the id (if readable) and the fault of a bad record. The reader then continues.
+        self._on_malformed = on_malformed
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._source.close()
+
+    @property
+    def irregularities(self) -> Irregularities:
+        """The irregularities in the records so far."""
+        return self._scanner.irregularities
+
+    @property
+    def offset(self) -> int:
+        """The current position in bytes of the unpacked text."""
+        return self._scanner.offset
+
+    @property
+    def has_byte_order_mark(self) -> bool:
+        """Whether the text starts with a byte order mark."""
+        return self._source.bom_bytes > 0
+
+    @property
+    def progress(self) -> float:
+        """The part of the file that has been read, 0 to 1."""
+        return self._source.consumed_bytes / max(self._source.file_bytes, 1)
+
+    def __iter__(self) -> Iterator[ExportSection | list[ExportedRecord]]:
+        scanner = self._scanner
+        self._check_file_start()
+        scanner.expect_character("{", "an object")
+        section_names: set[str] = set()
+        while True:
+            character = scanner.peek(skip_commas=bool(section_names))
+            if character == "}":
+                break
+            name = self._read_section_name()
+            if name in section_names:
+                scanner.raise_malformed(f"section {name} is there twice")
+            section_names.add(name)
+            scanner.section = name
+            scanner.expect_character(":", "a colon")
+            if name == "records":
+                scanner.expect_character("[", "a list of records")
+                yield from scanner.read_record_batches(self._batch_records, self._on_malformed)
+            else:
+                yield self._read_section(name)
+            scanner.section = f"(after {name})"
+            if scanner.peek() not in {",", "}", ""}:
+                scanner.raise_malformed("a comma or the end expected")
+        scanner.skip_character()
+        scanner.section = "(end)"
+        if scanner.peek():
+            scanner.raise_malformed("something follows the end of the export")
+        if not self._source.complete:
+            scanner.raise_truncated()
+
+    def _check_file_start(self) -> None:
+        scanner = self._scanner
+        start = scanner.peek()
+        if start == "P":
+            scanner.raise_malformed(
+                "it looks like a zip archive, such as OrientDB's BACKUP DATABASE writes; only exports can be read"
+            )
+        if start and start != "{":
+            scanner.raise_malformed(f"an export begins with a brace, not with {start!r}")
+
+    def _read_section_name(self) -> str:
+        scanner = self._scanner
+        character = scanner.peek()
+        if character and character != '"':
+            scanner.raise_malformed(f"the name of a section expected, {character!r} found")
+        offset, text = scanner.read_json_value()
+        match = _SECTION_NAME.fullmatch(text)
+        if not match:
+            scanner.raise_malformed("the name of a section is not plain", offset)
+        return self._decode_utf8(match[1], offset + 1)
+
+    def _read_section(self, name: str) -> ExportSection:
+        # `brokenRids` is a list of record ids without quotes, which is not JSON.
+        offset, text = self._scanner.read_until("]") if name == "brokenRids" else self._scanner.read_json_value()
+        self._decode_utf8(text, offset)
+        if name != "brokenRids" and has_lone_surrogate(text):
+            self._scanner.raise_malformed("half of a surrogate pair, which is no character", offset)
+        return ExportSection(name, text, offset)
+
+    def _decode_utf8(self, text: bytes, offset: int) -> str:
+        try:
+            return text.decode()
+        except UnicodeDecodeError as error:
+            self._scanner.raise_malformed(error.reason, offset + error.start)

@@ -1,0 +1,223 @@
+"""Parse the text of one record in an export, whatever its form. Slow; most records use native/src/export instead."""
+
+from __future__ import annotations
+
+import binascii
+import json
+import re
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.v1.record_pb2 import RecordKind
+from quiesce_core._native import reserved_key_error
+from quiesce_core.orientdb.json_text import (
+    JsonNumber,
+    JsonPairs,
+    merge_field_types,
+    merge_repeated_field_types,
+    parse_json,
+    to_json,
+    unmask_unsafe_byte_fields,
+)
+from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
+
+
+class Irregularities:
+    """Counts irregularities by their description."""
+
+    def __init__(self) -> None:
+        self.counts: dict[str, int] = {}
+
+    def add(self, description: str, count: int = 1) -> None:
+        """Add `count` to the irregularity `description`."""
+        if count:
+            self.counts[description] = self.counts.get(description, 0) + count
+
+
+MAX_VERSION = (1 << 31) - 1
+
+DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
+_BLOB = RecordKind.RECORD_KIND_BLOB
+_BLOB_KEYS = frozenset({"@type", "@rid", "@version", "@class", "@fieldTypes", "value"})
+# The name of this irregularity.
+LOST_BLOB_KEYS = "keys of blobs that are left out"
+_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
+_CONSTANT = re.compile(rb"[:\[, \t\r\n](-?Infinity|NaN)[,\]} \t\r\n]")
+
+_CLASS = re.compile(rb'\{"@class":("(?:[^"\\]|\\.)*+")')
+
+
+class ExportedRecord(NamedTuple):
+    """A record of an export.
+
+    `body` has the format of docs/formats/record.md. For a blob or an old flat record of OrientDB, it is the content.
+    """
+
+    cluster: int
+    position: int
+    version: int
+    kind: RecordKind.ValueType
+    body: bytes
+    # The byte offset of the record in the unpacked file.
+    offset: int
+    # OrientDB's ORecordFlat: a string without fields. An export writes it in the same form again.
+    flat: bool = False
+
+    @property
+    def rid(self) -> str:
+        """The record id as text."""
+        return format_rid(self)
+
+    @property
+    def class_name(self) -> str:
+        """The `@class` of a record that was read from a file, where it is the first key; "" if it has none."""
+        match = _CLASS.match(self.body) if self.kind == DOCUMENT else None
+        return msgspec.json.decode(match[1], type=str) if match else ""
+
+
+class RecordParseError(ValueError):
+    """The text is JSON, or almost, but not a record. The message says why."""
+
+
+class _AnyJsonObject(msgspec.Struct):
+    """The target type of a decoder that checks JSON and builds nothing."""
+
+
+_validate_json = msgspec.json.Decoder(_AnyJsonObject).decode
+
+
+def has_lone_surrogate(text: bytes) -> bool:
+    """Whether a string in JSON text contains half of a surrogate pair, which is not a character."""
+    if not _SURROGATE.search(text):
+        return False
+    try:
+        # Lists of pairs keep all values of a repeated key.
+        json.dumps(json.loads(text, object_pairs_hook=list), ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        return True
+    return False
+
+
+def _find_json_error(body: bytes) -> Exception | None:
+    """Return the error that shows that a body is not JSON in UTF-8, or None."""
+    try:
+        _validate_json(body)
+        if not body.isascii():
+            body.decode()
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        return error
+    return None
+
+
+def parse_record(
+    text: bytes, offset: int, irregularities: Irregularities, new_ids: TemporaryRidAllocator | None = None
+) -> ExportedRecord:
+    """Parse the text of one record completely, and write its body again in the stored format.
+
+    `text` must be exactly one JSON object. `new_ids` gives ids to records that have none. Without it, they are refused.
+
+    Raises:
+        RecordParseError: the text is not a record.
+    """
+    try:
+        fields = parse_json(text)
+    except (ValueError, RecursionError) as error:
+        raise RecordParseError(str(error)) from error
+    if not isinstance(fields, JsonPairs):
+        raise RecordParseError("a record must be an object")
+    values_by_name: dict[str, Any] = dict(fields)
+    allocator = new_ids if "@rid" not in values_by_name else None
+    cluster, position = (-1, -1) if allocator else _parse_rid(values_by_name.get("@rid"))
+    version = _parse_version(values_by_name.get("@version", JsonNumber("1")))
+    if has_lone_surrogate(text):
+        raise RecordParseError(f"record #{cluster}:{position}: half of a surrogate pair, which is no character")
+    irregularities.add("bare NaN and infinities", len(_CONSTANT.findall(text)))
+    if cluster > MAX_CLUSTER_ID or position > MAX_POSITION or not 0 <= version <= MAX_VERSION:
+        _raise_out_of_range(cluster, position, version)
+    match values_by_name.get("@type", "d"):
+        case "d" | "v" | "e":
+            try:
+                body = _build_document_body(fields, values_by_name)
+            except RecursionError as error:
+                raise RecordParseError(f"record #{cluster}:{position} is nested too deeply") from error
+            fault = _find_json_error(body) or reserved_key_error(body)
+            if fault is not None:
+                raise RecordParseError(f"record #{cluster}:{position}: {fault}")
+            if allocator:
+                cluster, position = allocator.allocate_rid(values_by_name.get("@class") or "")
+            return ExportedRecord(cluster, position, version, DOCUMENT, unmask_unsafe_byte_fields(body), offset)
+        case "b" | "f" as kind:
+            irregularities.add(LOST_BLOB_KEYS, len(values_by_name.keys() - _BLOB_KEYS))
+            value = values_by_name.get("value")
+            blob = _decode_blob_base64(value) if kind == "b" else _encode_flat_record(value)
+            if allocator:
+                cluster, position = allocator.allocate_rid("")
+            return ExportedRecord(cluster, position, version, _BLOB, blob, offset, flat=kind == "f")
+        case unknown_type:
+            raise RecordParseError(f"record #{cluster}:{position} is of the unknown type {unknown_type!r}")
+
+
+def _check_field_types(value: Any) -> None:
+    """Raise NotARecord if @fieldTypes of a document or an embedded document is not a string."""
+    if isinstance(value, JsonPairs):
+        for key, item in value:
+            if key == "@fieldTypes" and (not isinstance(item, str) or isinstance(item, JsonNumber)):
+                raise RecordParseError("@fieldTypes is no string")
+            _check_field_types(item)
+    elif isinstance(value, list):
+        for item in value:
+            _check_field_types(item)
+
+
+def _build_document_body(fields: JsonPairs, values_by_name: dict[str, Any]) -> bytes:
+    class_name = values_by_name.get("@class")
+    if not isinstance(class_name, str | None) or isinstance(class_name, JsonNumber):
+        raise RecordParseError(f"@class is no string: {class_name}")
+    _check_field_types(fields)
+    types = [item for key, item in fields if key == "@fieldTypes"]
+    body = JsonPairs([("@class", class_name)] if class_name is not None else [])
+    reserved_keys = {"@type", "@rid", "@version", "@class", "@fieldTypes"}
+    # The last value of a repeated key counts, as in every JSON parser.
+    body += [(key, item) for key, item in values_by_name.items() if key not in reserved_keys]
+    if types:
+        body.append(("@fieldTypes", merge_field_types(types)))
+    return to_json(merge_repeated_field_types(body)).encode("ascii")
+
+
+def _parse_rid(rid: Any) -> tuple[int, int]:
+    if rid is None:
+        raise RecordParseError("a record has no @rid (an import with --merge gives it a new id)")
+    match = re.fullmatch(r"#(\d{1,5}):(\d{1,19})", rid) if isinstance(rid, str) else None
+    if not match:
+        raise RecordParseError(f"no record id: @rid is {rid!r}")
+    return int(match[1]), int(match[2])
+
+
+def _parse_version(value: Any) -> int:
+    if not isinstance(value, JsonNumber) or not re.fullmatch(r"-?\d{1,10}", value):
+        raise RecordParseError(f"@version is no integer: {value!r}")
+    return int(value)
+
+
+def _decode_blob_base64(value: Any) -> bytes:
+    if not isinstance(value, str) or isinstance(value, JsonNumber):
+        raise RecordParseError("a blob has no value in base64")
+    try:
+        return binascii.a2b_base64(value, strict_mode=True) if value else b""
+    except (binascii.Error, ValueError) as error:
+        raise RecordParseError(f"the value of a blob is not base64: {error}") from error
+
+
+def _encode_flat_record(value: Any) -> bytes:
+    if not isinstance(value, str) or isinstance(value, JsonNumber):
+        raise RecordParseError("a flat record has no value")
+    try:
+        return value.encode()
+    except UnicodeEncodeError as error:
+        raise RecordParseError(str(error)) from error
+
+
+def _raise_out_of_range(cluster: int, position: int, version: int) -> NoReturn:
+    raise RecordParseError(f"record id #{cluster}:{position} or version {version} is out of range")

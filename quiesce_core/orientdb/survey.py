@@ -1,0 +1,467 @@
+"""The first pass over an export: check that the file is complete, and read everything except the records.
+
+The options of an import then select the classes and record clusters to import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from quiesce.errors import InvalidRequest, MalformedExport
+from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
+from quiesce_core._native import KnownRecords
+from quiesce_core.orientdb.json_text import (
+    JsonPairs,
+    escape_double_quotes_in_regexp,
+    parse_json,
+    replace_double_quotes_in_default,
+    to_json,
+)
+from quiesce_core.orientdb.options import ImportOptions
+from quiesce_core.orientdb.reader import ExportReader, ExportSection
+from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, DuplicateRecord, RidSet, TemporaryRidAllocator
+from quiesce_core.orientdb.record_text import LOST_BLOB_KEYS, ExportedRecord, RecordParseError
+from quiesce_core.orientdb.sections import (
+    ExportedIndex,
+    ExportInfo,
+    ExportSchema,
+    SectionParseError,
+    compact_json,
+    copy_class_with_clusters,
+    list_class_and_ancestors,
+    parse_broken_rids,
+    parse_clusters,
+    parse_indexes,
+    parse_info,
+    parse_schema,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedRecord:
+    """A record that could not be imported and was skipped."""
+
+    section: str
+    # The record id, or "" if it cannot be read.
+    record: str
+    # The byte offset of the record in the unpacked file.
+    byte: int
+    reason: str
+
+
+@dataclass(slots=True)
+class ExportSurvey:
+    """The content of an export, without the records."""
+
+    path: Path
+    # For a merge: accept records without an id, and give records to the classes that they name.
+    allocates_ids: bool = False
+    info: ExportInfo = field(default_factory=ExportInfo)
+    clusters: list[RecordCluster] = field(default_factory=list)
+    schema: ExportSchema = field(default_factory=ExportSchema)
+    # Classes that records name, and that the file does not define.
+    undefined_classes: set[str] = field(default_factory=set)
+    # For a merge: the classes of the existing database.
+    target_classes: list[ClassDefinition] = field(default_factory=list)
+    indexes: list[ExportedIndex] = field(default_factory=list)
+    # JSON by section name. Quiesce only stores these sections, and writes them again in an export.
+    preserved: dict[str, bytes] = field(default_factory=dict)
+    rids: RidSet = field(default_factory=RidSet)
+    # The number of records to import, by cluster id. The engine's own record clusters are not included.
+    counts: dict[int, int] = field(default_factory=dict)
+    # Record clusters in `counts` that are created without their records.
+    emptied_clusters: set[int] = field(default_factory=set)
+    # Records that are skipped because they cannot be imported.
+    skipped: set[tuple[int, int]] = field(default_factory=set)
+    engine_records: int = 0
+    # Records of the file that are not imported, by record cluster: the engine's own, and those that options exclude.
+    left_out: dict[str, int] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+    def open_reader(self, on_malformed: Callable[[int, str, RecordParseError], None] | None = None) -> ExportReader:
+        """Return a reader for one more pass over the file."""
+        return ExportReader(
+            self.path, on_malformed=on_malformed, new_ids=TemporaryRidAllocator() if self.allocates_ids else None
+        )
+
+    @property
+    def records(self) -> int:
+        """The number of records to import."""
+        return sum(self.counts.values())
+
+    @property
+    def record_classes(self) -> list[ClassDefinition]:
+        """The definitions that give the records their types: those of the file, or else those of the database."""
+        defined = {
+            to_lower_case(definition.name): definition
+            for definition in self.schema.classes
+            if definition.name not in self.undefined_classes
+        }
+        return list(
+            ({to_lower_case(definition.name): definition for definition in self.target_classes} | defined).values()
+        )
+
+    def filter_imported_records(self, records: Iterable[ExportedRecord]) -> list[ExportedRecord]:
+        """Return the records to import, without the engine's own and the excluded ones."""
+        clusters, engine_rids = self.counts.keys() - self.emptied_clusters, self.info.engine_records
+        selected = [record for record in records if record[0] in clusters and (record[0], record[1]) not in engine_rids]
+        return [record for record in selected if record[:2] not in self.skipped] if self.skipped else selected
+
+    def is_imported(self, rid: tuple[int, int]) -> bool:
+        """Whether a record with this id is imported."""
+        return (
+            rid[0] in self.counts
+            and rid in self.rids
+            and rid not in self.info.engine_records
+            and rid[0] not in self.emptied_clusters
+            and rid not in self.skipped
+        )
+
+    def build_known_records(self) -> KnownRecords:
+        """Return the information of `is_imported` for checks of many records.
+
+        Call it after all record clusters are hidden. Records that are skipped later are taken into account.
+        """
+        clusters = self.counts.keys() - self.emptied_clusters
+        return KnownRecords(self.rids.get_position_runs(clusters), self.info.engine_records, self.skipped)
+
+    def exclude_record(self, rid: tuple[int, int]) -> None:
+        """Exclude a record from the import."""
+        self.skipped.add(rid)
+        self.counts[rid[0]] -= 1
+
+
+def survey_export(path: Path, *, progress: Callable[[float], None] | None = None) -> ExportSurvey:
+    """Read a whole export, check its form, and return its content without the records.
+
+    Args:
+        path: the file.
+        progress: called with the part of the file that has been read, 0 to 1.
+
+    Raises:
+        MalformedExport, TruncatedExport, FileUnusable: the file cannot be read.
+    """
+    survey = ExportSurvey(path)
+    for fraction in survey_export_incrementally(survey):
+        if progress:
+            progress(fraction)
+    return survey
+
+
+def survey_export_incrementally(
+    survey: ExportSurvey, on_skip: Callable[[SkippedRecord], None] | None = None
+) -> Iterator[float]:
+    """Fill a survey in steps, so that other tasks can run in between. Yield the part of the file that has been read.
+
+    `on_skip` is called for each record that cannot be read. If it is None, the first such record is an error.
+    """
+    offset = 0
+    flat_rids: list[str] = []
+    # The class that all records of a record cluster name, by its id; "" if there is no such class.
+    class_by_cluster: dict[int, str] = {}
+
+    def skip_malformed_record(offset: int, rid: str, error: RecordParseError) -> None:
+        if on_skip:
+            on_skip(SkippedRecord("records", rid, offset, str(error)))
+
+    new_ids = TemporaryRidAllocator() if survey.allocates_ids else None
+    with ExportReader(survey.path, on_malformed=skip_malformed_record if on_skip else None, new_ids=new_ids) as reader:
+        for part in reader:
+            section, offset = (
+                (part.name, part.offset) if isinstance(part, ExportSection) else ("records", part[0].offset)
+            )
+            try:
+                if isinstance(part, ExportSection):
+                    _parse_section_into_survey(survey, part)
+                else:
+                    survey.rids.add(part)
+                    flat_rids += [record.rid for record in part if record.flat]
+                    if new_ids:
+                        _track_cluster_classes(part, class_by_cluster)
+            except (SectionParseError, DuplicateRecord) as error:
+                raise _build_malformed_error(survey.path, error, offset, section) from error
+            yield reader.progress
+        lost_key_count = reader.irregularities.counts.get(LOST_BLOB_KEYS, 0)
+        if lost_key_count:
+            survey.notes.append(
+                f"{format_amount(lost_key_count, 'keys')} of blobs left out: a blob has nothing but its value"
+            )
+    try:
+        survey.rids.close()
+    except DuplicateRecord as error:
+        raise _build_malformed_error(survey.path, error, offset, "records") from error
+    if flat_rids:
+        survey.preserved["flatRecords"] = msgspec.json.encode(flat_rids)
+    if new_ids:
+        _add_clusters_for_new_records(survey, new_ids.classes)
+    _finalize_survey(survey)
+    if new_ids:
+        _assign_unowned_clusters(survey, class_by_cluster)
+
+
+def _track_cluster_classes(records: list[ExportedRecord], class_by_cluster: dict[int, str]) -> None:
+    for record in records:
+        name = record.class_name
+        if to_lower_case(class_by_cluster.setdefault(record.cluster, name)) != to_lower_case(name):
+            class_by_cluster[record.cluster] = ""
+
+
+def _assign_unowned_clusters(survey: ExportSurvey, class_by_cluster: dict[int, str]) -> None:
+    """Give each record cluster without a class to the class that all its records name. Define it if necessary.
+
+    Scans and indexes find a record by its record cluster, and a file without a schema does not name the owners.
+    """
+    classes_by_name = {to_lower_case(definition.name): definition for definition in survey.schema.classes}
+    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
+    for cluster, name in class_by_cluster.items():
+        if not name or cluster in owned or not survey.counts.get(cluster):
+            continue
+        if to_lower_case(name) not in classes_by_name:
+            classes_by_name[to_lower_case(name)] = ClassDefinition(name=name)
+            survey.schema.classes.append(classes_by_name[to_lower_case(name)])
+            survey.undefined_classes.add(name)
+        classes_by_name[to_lower_case(name)].cluster_ids.append(cluster)
+
+
+def _add_clusters_for_new_records(survey: ExportSurvey, class_names: list[str]) -> None:
+    """Define record clusters for the records without an id."""
+    records = 0
+    for cluster, name in enumerate(class_names, FIRST_NEW_CLUSTER):
+        records += survey.rids.get_end_position(cluster)
+        survey.clusters.append(RecordCluster(id=cluster, name=to_lower_case(name) or "default"))
+    if records:
+        survey.notes.append(
+            f"{format_amount(records, 'records')} without an id in the file; the import chooses new ids"
+        )
+
+
+def _build_malformed_error(path: Path, error: Exception, offset: int, section: str) -> MalformedExport:
+    detail = f"record {error} is there twice" if isinstance(error, DuplicateRecord) else error
+    return MalformedExport(file=path, detail=detail, byte=offset, section=section)
+
+
+def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:
+    match section.name:
+        case "info":
+            survey.info = parse_info(section.text)
+            survey.preserved["info"] = _normalize_json(section.text)
+        case "clusters":
+            survey.clusters = parse_clusters(section.text)
+        case "schema":
+            survey.schema = parse_schema(section.text)
+            survey.preserved["schema"] = survey.schema.extra_json
+        case "indexes":
+            survey.indexes = parse_indexes(section.text)
+        case "brokenRids":
+            broken_rids = parse_broken_rids(section.text)
+            if broken_rids:
+                survey.preserved["brokenRids"] = msgspec.json.encode(broken_rids)
+                survey.notes.append(
+                    f"{format_amount(len(broken_rids), 'records')} broken before the export: {', '.join(broken_rids[:5])}"
+                )
+        case "manualIndexes":
+            survey.preserved["manualIndexes"] = _normalize_json(section.text)
+        case unknown_name:
+            survey.preserved[f"section:{unknown_name}"] = _normalize_json(section.text)
+            survey.notes.append(f"section `{unknown_name}` is not known; it is kept for the next export")
+
+
+def _normalize_json(text: bytes) -> bytes:
+    try:
+        return compact_json(to_json(parse_json(text)).encode())
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise SectionParseError(str(error)) from error
+
+
+def _finalize_survey(survey: ExportSurvey) -> None:
+    """Compute the values that depend on several sections. The sections may be in any order."""
+    counts = survey.rids.count_by_cluster()
+    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
+    used = owned | set(counts)
+    used_names = {record_cluster.name for record_cluster in survey.clusters}
+    if 0 not in owned | {record_cluster.id for record_cluster in survey.clusters} and (0, 1) in survey.rids:
+        # Without the section `clusters`, nothing else says that #0:0 is the configuration of the engine's storage.
+        survey.info.engine_records |= {(0, 0)}
+    for cluster in sorted(used - {record_cluster.id for record_cluster in survey.clusters}):
+        name = _make_unique_name(f"cluster_{cluster}", used_names)
+        used_names.add(name)
+        survey.clusters.append(RecordCluster(id=cluster, name=name))
+        survey.notes.append(f"cluster {cluster} is not among the file's clusters; it becomes `{name}`")
+    # Drop the fillers that Quiesce's exports contain because OrientDB needs ids without gaps.
+    fillers = survey.info.fillers
+    survey.clusters = [
+        record_cluster
+        for record_cluster in survey.clusters
+        if record_cluster.id in used
+        or (record_cluster.name != f"gap_{record_cluster.id}" and record_cluster.id not in fillers)
+    ]
+    survey.clusters.sort(key=lambda record_cluster: record_cluster.id)
+    engine_clusters = {
+        record_cluster.id for record_cluster in survey.clusters if to_lower_case(record_cluster.name) in ENGINE_CLUSTERS
+    }
+    survey.counts = {
+        record_cluster.id: counts.get(record_cluster.id, 0)
+        for record_cluster in survey.clusters
+        if record_cluster.id not in engine_clusters
+    }
+    for cluster, position in survey.info.engine_records:
+        if cluster in survey.counts and (cluster, position) in survey.rids:
+            survey.counts[cluster] -= 1
+    left_out = {
+        record_cluster.name: counts.get(record_cluster.id, 0) - survey.counts.get(record_cluster.id, 0)
+        for record_cluster in survey.clusters
+    }
+    survey.left_out = {name: records for name, records in left_out.items() if records}
+    survey.engine_records = sum(survey.left_out.values())
+    _restore_preserved_sections(survey)
+
+
+def _restore_property_texts(survey: ExportSurvey, texts: Any) -> None:
+    """Restore default values and patterns that an export of Quiesce contains in a changed form for OrientDB."""
+    if not isinstance(texts, JsonPairs):
+        return
+    texts_by_property = dict(texts)
+    for definition in survey.schema.classes:
+        for prop in definition.properties:
+            original_texts = texts_by_property.get(f"{definition.name}.{prop.name}")
+            for key, text in original_texts if isinstance(original_texts, JsonPairs) else ():
+                # If the text does not match, the file was edited after the export. Keep the edited value.
+                if key == "default-value" and replace_double_quotes_in_default(text) == (prop.default_value or None):
+                    prop.default_value = text
+                elif key == "regexp" and escape_double_quotes_in_regexp(text) == prop.regexp:
+                    prop.regexp = text
+
+
+def _make_unique_name(name: str, used_names: set[str]) -> str:
+    while name in used_names:
+        name += "_"
+    return name
+
+
+def _restore_preserved_sections(survey: ExportSurvey) -> None:
+    """Restore the preserved sections of an export of Quiesce.
+
+    They are from the first import into the exported database. They replace the sections of this file.
+    """
+    if not survey.info.quiesce_json:
+        return
+    quiesce_info = parse_json(survey.info.quiesce_json)
+    sections = next((value for key, value in quiesce_info if key == "preserved"), JsonPairs())
+    _restore_property_texts(survey, next((value for key, value in quiesce_info if key == "texts"), None))
+    if not isinstance(sections, JsonPairs):
+        return
+    survey.preserved.pop("info", None)
+    for name, value in sections:
+        survey.preserved[name] = to_json(value).encode()
+
+
+def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
+    """Remove everything from a survey that the options exclude. Links to excluded records count as dangling.
+
+    The records of a record cluster are imported if the options select the record cluster and its class. The
+    super-classes of a selected class are always created, but without their records if the options exclude them.
+
+    Raises:
+        InvalidRequest: the file does not contain a name that an option uses.
+    """
+    _check_names_exist(options.include_classes, (definition.name for definition in survey.schema.classes), "class")
+    _check_names_exist(options.include_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
+    classes = {
+        definition.name
+        for definition in survey.schema.classes
+        if _passes_name_filters(definition.name, options, by_class=True)
+    }
+    owners = {cluster: definition.name for definition in survey.schema.classes for cluster in definition.cluster_ids}
+
+    def includes_cluster_records(cluster: int, name: str) -> bool:
+        owner = owners.get(cluster)
+        by_class = owner in classes if owner is not None else options.include_classes is None
+        return options.include_records and by_class and _passes_name_filters(name, options, by_class=False)
+
+    excluded_clusters = {
+        record_cluster.id
+        for record_cluster in survey.clusters
+        if record_cluster.id in survey.counts and not includes_cluster_records(record_cluster.id, record_cluster.name)
+    }
+    names = {record_cluster.id: record_cluster.name for record_cluster in survey.clusters}
+    records = 0
+    for cluster in sorted(excluded_clusters):
+        count = survey.counts.pop(cluster)
+        if count:
+            records += count
+            survey.left_out[names[cluster]] = survey.left_out.get(names[cluster], 0) + count
+    if records:
+        survey.notes.append(f"{format_amount(records, 'records')} left out, as the options say")
+    has_cluster_filter = bool(options.include_clusters or options.exclude_clusters)
+    if has_cluster_filter or len(classes) < len(survey.schema.classes):
+        _prune_definitions(survey, classes, excluded_clusters)
+    elif not options.include_records:
+        # Keep the record clusters, because the classes refer to them.
+        survey.counts |= dict.fromkeys(excluded_clusters, 0)
+        survey.emptied_clusters |= excluded_clusters
+    if not options.include_indexes and survey.indexes:
+        survey.notes.append(f"{format_amount(len(survey.indexes), 'indexes')} left out, as the options say")
+        survey.indexes = []
+    if not options.include_manual_indexes and "manualIndexes" in survey.preserved:
+        del survey.preserved["manualIndexes"]
+        survey.notes.append("manual indexes were left out, as the options say")
+
+
+def _check_names_exist(requested: Iterable[str] | None, available: Iterable[str], kind: str) -> None:
+    known = {to_lower_case(name) for name in available}
+    missing = sorted(name for name in requested or () if to_lower_case(name) not in known)
+    if missing:
+        raise InvalidRequest(detail=f"the file holds no {kind} `{', '.join(missing)}`")
+
+
+def _passes_name_filters(name: str, options: ImportOptions, *, by_class: bool) -> bool:
+    include = options.include_classes if by_class else options.include_clusters
+    exclude = options.exclude_classes if by_class else options.exclude_clusters
+    lower = to_lower_case(name)
+    return (include is None or lower in map(to_lower_case, include)) and lower not in map(to_lower_case, exclude)
+
+
+def _prune_definitions(survey: ExportSurvey, selected_classes: set[str], excluded_clusters: set[int]) -> None:
+    classes_by_name = {to_lower_case(definition.name): definition for definition in survey.schema.classes}
+    needed_classes = {
+        definition.name for name in selected_classes for definition in list_class_and_ancestors(name, classes_by_name)
+    }
+    ancestors_only = sorted(needed_classes - selected_classes)
+    if ancestors_only:
+        survey.notes.append(f"classes that others extend came in without their records: {', '.join(ancestors_only)}")
+    # Keep at least one record cluster, without its records. If a class had none, it would get a new one, perhaps with
+    # the id of an excluded record cluster.
+    survey.schema.classes = [
+        copy_class_with_clusters(
+            definition,
+            [
+                cluster
+                for cluster in definition.cluster_ids
+                if definition.name in selected_classes and cluster not in excluded_clusters
+            ]
+            or definition.cluster_ids[:1],
+        )
+        for definition in survey.schema.classes
+        if definition.name in needed_classes
+    ]
+    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
+    survey.counts |= dict.fromkeys(excluded_clusters & owned, 0)
+    survey.emptied_clusters |= excluded_clusters & owned
+    survey.clusters = [
+        record_cluster
+        for record_cluster in survey.clusters
+        if record_cluster.id not in excluded_clusters or record_cluster.id in owned
+    ]
+    survey.indexes = [
+        index
+        for index in survey.indexes
+        if not index.definition.class_name or index.definition.class_name in needed_classes
+    ]

@@ -1,0 +1,289 @@
+"""Checks a whole repository, and repairs it.
+
+A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
+last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
+`verify_snapshot` in reader.py reads one snapshot completely. A check records which packs are damaged. New snapshots do
+not use them, and the next check reads them again.
+
+A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
+content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
+deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import msgspec
+
+from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce_core.repository import markers, storage
+from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.markers import MarkerStore
+from quiesce_core.repository.reader import read_checked_table
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.containers import (
+    MAX_PACK_BYTES,
+    MalformedObject,
+    PackBuilder,
+    PackEntry,
+    compute_digest,
+    decompress,
+)
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, SegmentRow
+
+
+class CheckCursor(msgspec.Struct, frozen=True):
+    """How far a check has read: the digest of its last pack. `at_ms` is in Unix milliseconds."""
+
+    last: str
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectDamage:
+    """A damaged or missing object, and the snapshots that need it. `name` is its name before the encryption."""
+
+    name: str
+    error: DamagedObject
+    snapshots: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckReport:
+    """The result of a check. Sizes are in bytes."""
+
+    snapshots: int
+    packs: int
+    stored_bytes: int
+    # Packs that no snapshot needs. `quiesce snapshots collect` removes them after a grace period.
+    unused_bytes: int
+    # All records of all snapshots before compression, as if the snapshots shared nothing.
+    raw_bytes: int
+    read_bytes: int
+    damages: list[ObjectDamage]
+
+
+def check_repository(
+    repository: Repository,
+    read_fraction: float,
+    now_ms: int,
+    progress: Callable[[int, int], None] = lambda _done, _total: None,
+) -> CheckReport:
+    """Check all manifests and page tables, the lengths of all packs, and the content of some packs.
+
+    Args:
+        repository: the repository.
+        read_fraction: how much of the data is read, from 0 to 1.
+        now_ms: Unix milliseconds.
+        progress: gets the number of bytes that were read, and the number that will be read.
+    """
+    damages: list[ObjectDamage] = []
+    stored_packs = repository.list_packs()
+    needed_sizes: dict[str, int] = {}
+    needed_by: defaultdict[str, list[str]] = defaultdict(list)
+    manifests = repository.list_snapshots(lambda error: damages.append(ObjectDamage(error.fields["object"], error, [])))
+    for manifest in manifests:
+        for summary in manifest.packs:
+            needed_sizes[summary.digest] = summary.size
+            needed_by[summary.digest].append(manifest.snapshot_id)
+        try:
+            read_checked_table(repository, manifest)
+        except DamagedObject as error:
+            damages.append(
+                ObjectDamage(storage.format_table_name(manifest.table.digest), error, [manifest.snapshot_id])
+            )
+    for pack, size in needed_sizes.items():
+        if pack not in stored_packs or stored_packs[pack].size != size:
+            detail = f"it has {stored_packs[pack].size} bytes, not {size}" if pack in stored_packs else "it is missing"
+            name = storage.format_pack_name(pack)
+            damages.append(ObjectDamage(name, repository.build_damage_error(name, detail), needed_by[pack]))
+    if repository.encrypted:
+        # Imported here, because the library takes time to load.
+        from quiesce_core.repository.keys import read_key_slots
+
+        read_key_slots(
+            repository.encrypted.inner, lambda error: damages.append(ObjectDamage(error.fields["object"], error, []))
+        )
+    complete_sizes = {
+        pack: size for pack, size in needed_sizes.items() if pack in stored_packs and stored_packs[pack].size == size
+    }
+    read_bytes, total_bytes = 0, sum(complete_sizes.values())
+    cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
+    known_damaged = markers.read_damaged_objects(repository.objects)
+    recheck_packs = dict.fromkeys(pack for pack in complete_sizes if storage.format_pack_name(pack) in known_damaged)
+    next_packs = dict.fromkeys(
+        pack
+        for pack in _select_next_packs(complete_sizes, cursors, read_fraction * total_bytes)
+        if pack not in recheck_packs
+    )
+    damaged_names = set()
+    for pack in (*recheck_packs, *next_packs):
+        name = storage.format_pack_name(pack)
+        try:
+            repository.get_verified(name, pack, complete_sizes[pack])
+        except DamagedObject as error:
+            damages.append(ObjectDamage(name, error, needed_by[pack]))
+            damaged_names.add(name)
+        read_bytes += complete_sizes[pack]
+        progress(read_bytes, int(read_fraction * total_bytes))
+        # A copy that can only be read can be checked, too. Then each check begins at the same place.
+        with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+            if pack in next_packs:
+                _save_cursor(cursors, CheckCursor(pack, now_ms))
+    with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+        markers.update_damaged_objects(repository.objects, damaged_names, known_damaged - damaged_names, now_ms)
+    return CheckReport(
+        snapshots=len(manifests),
+        packs=len(stored_packs),
+        stored_bytes=sum(info.size for info in stored_packs.values()),
+        unused_bytes=sum(info.size for pack, info in stored_packs.items() if pack not in needed_sizes),
+        raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
+        read_bytes=read_bytes,
+        damages=damages,
+    )
+
+
+def _select_next_packs(pack_sizes: dict[str, int], cursors: MarkerStore[CheckCursor], min_bytes: float) -> list[str]:
+    """Return packs with at least `min_bytes` bytes, from the position of the latest check on."""
+    last_pack = max(
+        (marker.value for marker in cursors.read_all()), key=lambda cursor: cursor.at_ms, default=CheckCursor("", 0)
+    ).last
+    selected_packs: list[str] = []
+    for pack in sorted(pack_sizes, key=lambda pack: (pack <= last_pack, pack)):
+        if min_bytes <= 0:
+            break
+        selected_packs.append(pack)
+        min_bytes -= pack_sizes[pack]
+    return selected_packs
+
+
+def _save_cursor(cursors: MarkerStore[CheckCursor], cursor: CheckCursor) -> None:
+    old_names = cursors.list_names()
+    cursors.add("check", cursor)
+    for name, _ in old_names:
+        cursors.remove(name)
+
+
+@dataclass(frozen=True, slots=True)
+class RepairReport:
+    """The result of a repair: the names of the repaired objects, and the damage that is left."""
+
+    repaired: list[str]
+    remaining_damages: list[ObjectDamage]
+
+
+def repair_repository(
+    repository: Repository,
+    source: Repository | None,
+    read_fraction: float,
+    now_ms: int,
+    progress: Callable[[int, int], None] = lambda _done, _total: None,
+) -> RepairReport:
+    """Check a repository as `check_repository` does, and replace the damaged objects.
+
+    `source` is another repository that may have the same snapshots.
+
+    Raises:
+        RepositoryFull, RepositoryUnusable: an object could not be written.
+    """
+    repaired_manifests = _replace_manifests(repository, source) if source else []
+    # Snapshots share objects, so the same one can be reported twice.
+    damages_by_name = {
+        damage.name: damage for damage in check_repository(repository, read_fraction, now_ms, progress).damages
+    }
+    for name in damages_by_name:
+        data = _fetch_intact_object(source, name) if source else None
+        if data is None and (pack := storage.parse_pack_name(name)):
+            data = _rebuild_pack(repository, pack)
+        if data is not None:
+            repository.replace_content_addressed(name, data)
+    # This check also reads the packs again that the first one has found damaged.
+    remaining_damages = check_repository(repository, 0, now_ms).damages if damages_by_name else []
+    return RepairReport(
+        [*repaired_manifests, *damages_by_name.keys() - {damage.name for damage in remaining_damages}],
+        remaining_damages,
+    )
+
+
+def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
+    """Copy the snapshots with damaged manifests again, and return the names of these manifests."""
+    damaged_names: list[str] = []
+    repository.list_snapshots(lambda error: damaged_names.append(error.fields["object"]))
+    repaired_names = []
+    for name in damaged_names:
+        try:
+            manifest = source.read_manifest(storage.parse_manifest_name(name) or "")
+            copy_snapshot(source, repository, manifest, lambda _done, _total: None)
+        except (UnknownSnapshot, DamagedObject):
+            continue  # the check reports the manifest
+        repaired_names.append(name)
+    return repaired_names
+
+
+def _fetch_intact_object(source: Repository, name: str) -> bytes | None:
+    """Return an undamaged copy of a pack or a page table, or None."""
+    try:
+        data = source.objects.get(name, max(MAX_PACK_BYTES, MAX_TABLE_BYTES))
+    except (FileNotFoundError, DamagedObject):
+        return None
+    return data if compute_digest(data).hex() == storage.parse_content_digest(name) else None
+
+
+def _rebuild_pack(repository: Repository, pack: str) -> bytes | None:
+    """Return a pack, composed of its undamaged segments and of equal segments in other packs; None if one is lost.
+
+    After a backup, other packs have all pages that were in the pack and have not changed since.
+    """
+    frames = {entry: _read_intact_frame(repository, pack, entry) for entry in _recover_pack_index(repository, pack)}
+    lost_digests = {entry.digest for entry, frame in frames.items() if frame is None}
+    recovered_frames: dict[bytes, bytes] = {}
+    for other_pack, row in _iter_table_rows(repository) if lost_digests else ():
+        if row.digest in lost_digests and other_pack != pack:
+            entry = PackEntry(row.digest, row.offset, row.stored_length, row.raw_length)
+            frame = _read_intact_frame(repository, other_pack, entry)
+            if frame is not None:
+                recovered_frames[row.digest] = frame
+                lost_digests.remove(row.digest)
+        if not lost_digests:
+            break
+    builder = PackBuilder()
+    for entry, frame in frames.items():
+        if (content := frame or recovered_frames.get(entry.digest)) is None:
+            return None
+        builder.add(entry.digest, content, entry.raw_length)
+    data, data_digest = builder.finish()
+    return data if data_digest.hex() == pack else None
+
+
+def _recover_pack_index(repository: Repository, pack: str) -> list[PackEntry]:
+    """Return the index of a damaged pack. If it cannot be read, the page tables have the segments that are in use."""
+    try:
+        return repository.read_pack_index(pack, repository.objects.get_size(storage.format_pack_name(pack)))
+    except (FileNotFoundError, DamagedObject):
+        rows = (row for row_pack, row in _iter_table_rows(repository) if row_pack == pack)
+        entries = {PackEntry(row.digest, row.offset, row.stored_length, row.raw_length) for row in rows}
+        return sorted(entries, key=lambda entry: entry.offset)
+
+
+def _iter_table_rows(repository: Repository) -> Iterator[tuple[str, SegmentRow]]:
+    """Yield the rows of all undamaged page tables, the newest first, each with the digest of its pack."""
+    for manifest in reversed(repository.list_snapshots(lambda _: None)):
+        try:
+            table = repository.read_table(manifest)
+        except DamagedObject:
+            continue
+        for row in table.rows:
+            yield table.packs[row.pack].hex(), row
+
+
+def _read_intact_frame(repository: Repository, pack: str, entry: PackEntry) -> bytes | None:
+    """Return a compressed segment in a pack; None if it is damaged."""
+    try:
+        frame = repository.objects.get_range(storage.format_pack_name(pack), entry.offset, entry.stored_length)
+        return frame if compute_digest(decompress(frame, entry.raw_length)) == entry.digest else None
+    except (FileNotFoundError, DamagedObject, MalformedObject):
+        return None

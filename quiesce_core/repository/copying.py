@@ -1,0 +1,139 @@
+"""Copies snapshots from one repository to another. Only missing objects are transferred.
+
+Both repositories keep their own keys: an object is decrypted after it was read, and encrypted again for the target.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from quiesce.errors import CopyLessProtected, DamagedObject, RepositoryMissing, SnapshotObjectGone, UnknownSnapshot
+from quiesce.text import clock_ms
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import markers, storage
+from quiesce_core.repository.garbage import WriterLease
+from quiesce_core.repository.protection import ANY_PROTECTION, Protection
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.repository import Repository, list_snapshot_objects, open_repository
+from quiesce_core.snapshot.manifest import Manifest, encode_manifest
+
+# A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
+_ATTEMPTS, _PAUSE_S = 5, 1.0
+
+
+def open_copy_target(
+    address: str, lock_days: int, *, create: bool, remedy: str, expected: Protection = ANY_PROTECTION
+) -> Repository:
+    """Open the repository that receives copies.
+
+    Encryption needs no check here. An encrypted source needs a key, and with a key `open_repository` refuses a plain
+    target.
+
+    Args:
+        address: its address.
+        lock_days: the locks of the source, which the target needs too; 0 if the operator allows shorter locks.
+        create: create it with these locks if it is missing.
+        remedy: how the operator can allow shorter locks, for the error.
+        expected: what the cluster remembers about it.
+
+    Raises:
+        CopyLessProtected: the target has shorter locks.
+        RepositoryUnusable: as in `open_repository`.
+    """
+    try:
+        target = open_repository(address, expected=expected)
+    except RepositoryMissing:
+        inherited_protection = expected._replace(lock_days=max(expected.lock_days, lock_days))
+        target = open_repository(address, create=create, expected=inherited_protection)
+    if target.protection.lock_days < lock_days:
+        raise CopyLessProtected(
+            repository=address, actual=target.protection.lock_days, expected=lock_days, remedy=remedy
+        )
+    return target
+
+
+def copy_snapshot(
+    source: Repository,
+    target: Repository,
+    manifest: Manifest,
+    progress: Callable[[int, int], None],
+    throttle: Throttle | None = None,
+) -> bool:
+    """Copy a snapshot with the results of its restore drills. Return False if the target has it already.
+
+    A damaged manifest in the target is replaced, and so are packs that are known to be damaged.
+
+    `progress` gets the number of objects done, and their total. After a failure, the call can be repeated. It continues
+    with the missing objects. `throttle` applies to the bytes of the packs, on average: each pack is transferred at
+    once.
+
+    Raises:
+        SnapshotExists: the target has another snapshot with this id.
+        UnknownSnapshot, SnapshotBeingRemoved: the snapshot is no longer in the source.
+        DamagedObject: an object of the source is damaged. The target does not get the snapshot.
+        RepositoryFull, RepositoryUnusable: the target cannot be written.
+    """
+    snapshot_id, manifest_damaged = manifest.snapshot_id, False
+    try:
+        if encode_manifest(target.read_manifest(snapshot_id)) == encode_manifest(manifest):
+            _copy_drills(source, target, snapshot_id)
+            return False
+    except UnknownSnapshot:
+        pass
+    except DamagedObject:
+        manifest_damaged = True
+    # If a copy was killed, it has left temporary files.
+    target.objects.remove_stale_temp_files(time.time())
+    with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=lambda _: None):
+        writer_lease = WriterLease(target, snapshot_id, clock_ms)
+        try:
+            for attempt in range(_ATTEMPTS):
+                _copy_objects(source, target, manifest, writer_lease, progress, throttle or Throttle(0))
+                if manifest_damaged:
+                    target.objects.delete(storage.format_manifest_name(snapshot_id))
+                    manifest_damaged = False
+                try:
+                    target.publish_manifest(manifest)
+                    break
+                except SnapshotObjectGone:
+                    if attempt == _ATTEMPTS - 1:
+                        raise
+                    time.sleep(_PAUSE_S)
+        except BaseException:
+            writer_lease.release()
+            raise
+        _copy_drills(source, target, snapshot_id)
+    return True
+
+
+def _copy_objects(
+    source: Repository,
+    target: Repository,
+    manifest: Manifest,
+    writer_lease: WriterLease,
+    progress: Callable[[int, int], None],
+    throttle: Throttle,
+) -> None:
+    target_pack_sizes, total = target.list_pack_sizes(), len(manifest.packs) + 1
+    damaged_names = markers.read_damaged_objects(target.objects)
+    table_name = storage.format_table_name(manifest.table.digest)
+    target.put_content_addressed(
+        table_name, source.get_verified(table_name, manifest.table.digest, manifest.table.size)
+    )
+    for done, pack in enumerate(manifest.packs, 1):
+        writer_lease.renew_if_due()
+        name = storage.format_pack_name(pack.digest)
+        if target_pack_sizes.get(pack.digest) != pack.size or name in damaged_names:
+            throttle.consume(pack.size)
+            target.put_content_addressed(name, source.get_verified(name, pack.digest, pack.size))
+        progress(done + 1, total)
+    markers.update_damaged_objects(target.objects, (), list_snapshot_objects(manifest), clock_ms())
+
+
+def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> None:
+    folder = f"{storage.DRILLS}/{snapshot_id}"
+    target_names = {info.name for info in target.objects.list_objects(folder)}
+    for info in list(source.objects.list_objects(folder)):
+        if info.name not in target_names:
+            target.objects.put_if_absent(info.name, source.objects.get(info.name))

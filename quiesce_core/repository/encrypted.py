@@ -1,0 +1,207 @@
+"""Encrypts the objects of a repository, over any storage. Format: docs/formats/repository.md, "Encryption".
+
+The encryption is deterministic: equal content under equal names gives equal bytes. So packs are still stored once, and
+no nonce is ever used for two contents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+from blake3 import blake3
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
+
+from quiesce.errors import DamagedObject
+from quiesce_core.repository.storage import PACKS, TABLES, ObjectInfo, ObjectStore
+from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
+
+_MAGIC = b"QEN\x01"
+ID_BYTES = 8
+_SALT_BYTES = 32
+_HEADER_BYTES = len(_MAGIC) + ID_BYTES + _SALT_BYTES
+_CHUNK_BYTES, _TAG_BYTES = 64 << 10, 16
+_SEALED_CHUNK_BYTES = _CHUNK_BYTES + _TAG_BYTES
+
+
+class MasterKey(msgspec.Struct, frozen=True):
+    """A key for objects, and the id by which an object refers to it."""
+
+    id: bytes
+    key: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """The master keys, the oldest first, and the user's key and slot that gave access to them."""
+
+    slot: str
+    master_keys: tuple[MasterKey, ...]
+    user_key: str = field(default="", repr=False)
+
+
+class EncryptedStore:
+    """Encrypts and authenticates each object together with its name.
+
+    The names of packs and page tables are encrypted, too, because they are digests of their content. Other names,
+    lengths and times remain visible.
+    """
+
+    def __init__(self, inner: ObjectStore, keyring: Keyring) -> None:
+        self.inner = inner
+        self.keyring = keyring
+        self._keys = {master_key.id: master_key.key for master_key in keyring.master_keys}
+        self._newest_key = keyring.master_keys[-1]
+        self._name_cipher = AESSIV(_derive_subkey(keyring.master_keys[0].key, "names", 64))
+
+    @property
+    def location(self) -> str:
+        """The location of the storage, as messages show it to users."""
+        return self.inner.location
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name that an object has in the storage."""
+        folder, _, rest = name.partition("/")
+        if folder not in (PACKS, TABLES) or not rest:
+            return name
+        digest, _, extension = rest.rpartition("/")[2].partition(".")
+        encrypted_digest = self._name_cipher.encrypt(bytes.fromhex(digest), [folder.encode()]).hex()
+        return f"{folder}/{encrypted_digest[:2]}/{encrypted_digest}.{extension}"
+
+    def _decrypt_name(self, stored_name: str) -> str | None:
+        folder, _, rest = stored_name.partition("/")
+        if folder not in (PACKS, TABLES):
+            return stored_name
+        encrypted_digest, _, extension = rest.rpartition("/")[2].partition(".")
+        try:
+            digest = self._name_cipher.decrypt(bytes.fromhex(encrypted_digest), [folder.encode()]).hex()
+        except (ValueError, InvalidTag):
+            return None  # not an object of this repository, although its name may look like that of a pack
+        return f"{folder}/{digest[:2]}/{digest}.{extension}"
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Encrypt and store an object. Return False if the name is taken."""
+        return self.inner.put_if_absent(self.to_stored_name(name), self._encrypt(name, data))
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Encrypt and store an object in the place of a damaged one."""
+        self.inner.replace(self.to_stored_name(name), self._encrypt(name, data))
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes."""
+        ciphertext = self.inner.get(self.to_stored_name(name), _to_ciphertext_length(limit))
+        return self._decrypt(name, ciphertext[:_HEADER_BYTES], memoryview(ciphertext)[_HEADER_BYTES:], 0, last=True)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object. It is shorter if the object ends earlier."""
+        stored_name = self.to_stored_name(name)
+        size = _to_plaintext_length(self.inner.get_size(stored_name))
+        end = min(offset + length, size)
+        if end <= offset:
+            return b""
+        first_chunk, end_chunk = offset // _CHUNK_BYTES, -(-end // _CHUNK_BYTES)
+        start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES
+        chunks = self.inner.get_range(stored_name, start, (end_chunk - first_chunk) * _SEALED_CHUNK_BYTES)
+        header = self.inner.get_range(stored_name, 0, _HEADER_BYTES)
+        last = end_chunk * _CHUNK_BYTES >= size
+        data = self._decrypt(name, header, memoryview(chunks), first_chunk, last=last)
+        return data[offset - first_chunk * _CHUNK_BYTES : end - first_chunk * _CHUNK_BYTES]
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes, before its encryption."""
+        return _to_plaintext_length(self.inner.get_size(self.to_stored_name(name)))
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order."""
+        for info in self.inner.list_objects(prefix):
+            if (name := self._decrypt_name(info.name)) is not None:
+                yield info._replace(name=name, size=_to_plaintext_length(info.size))
+
+    def delete(self, name: str) -> None:
+        """Remove an object durably. It is no error if it does not exist."""
+        self.inner.delete(self.to_stored_name(name))
+
+    def check_empty(self) -> None:
+        """Check that a new repository can begin here."""
+        self.inner.check_empty()
+
+    def check_writable(self) -> None:
+        """Write something and remove it."""
+        self.inner.check_writable()
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Remove the files that dead writers have left."""
+        self.inner.remove_stale_temp_files(now_s)
+
+    def abort_writes(self) -> None:
+        """Remove what this process is writing."""
+        self.inner.abort_writes()
+
+    def _encrypt(self, name: str, data: bytes) -> bytes:
+        salt = blake3(name.encode() + b"\0", key=_derive_subkey(self._newest_key.key, "salt")).update(data).digest()
+        cipher, chunk_count = (
+            self._build_cipher(name, self._newest_key.key, salt),
+            max(1, -(-len(data) // _CHUNK_BYTES)),
+        )
+        ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
+        ciphertext[:_HEADER_BYTES] = _MAGIC + self._newest_key.id + salt
+        plaintext, target, offset = memoryview(data), memoryview(ciphertext), _HEADER_BYTES
+        for chunk_index in range(chunk_count):
+            chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
+            end = offset + len(chunk) + _TAG_BYTES
+            cipher.encrypt_into(
+                _build_nonce(chunk_index, last=chunk_index == chunk_count - 1), chunk, None, target[offset:end]
+            )
+            offset = end
+        return bytes(ciphertext)
+
+    def _decrypt(self, name: str, header: bytes, chunks: memoryview, first_chunk: int, *, last: bool) -> bytes:
+        """Return the content of successive chunks. `first_chunk` is the number of the first one.
+
+        `last` is whether they include the last chunk of the object.
+        """
+        key = self._keys.get(header[len(_MAGIC) : len(_MAGIC) + ID_BYTES])
+        if not header.startswith(_MAGIC) or len(header) < _HEADER_BYTES or key is None or len(chunks) < _TAG_BYTES:
+            raise self._build_damage_error(name, "it is not encrypted with a key of this repository")
+        cipher = self._build_cipher(name, key, header[-_SALT_BYTES:])
+        chunk_count = -(-len(chunks) // _SEALED_CHUNK_BYTES)
+        data = bytearray(len(chunks) - chunk_count * _TAG_BYTES)
+        target = memoryview(data)
+        try:
+            for chunk_index in range(chunk_count):
+                sealed_chunk = chunks[chunk_index * _SEALED_CHUNK_BYTES : (chunk_index + 1) * _SEALED_CHUNK_BYTES]
+                offset = chunk_index * _CHUNK_BYTES
+                nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
+                cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
+        except (InvalidTag, ValueError):
+            raise self._build_damage_error(
+                name, "its bytes were changed, or it was stored under another name"
+            ) from None
+        return bytes(data)
+
+    def _build_cipher(self, name: str, key: bytes, salt: bytes) -> AESGCM:
+        return AESGCM(blake3(salt + name.encode(), key=_derive_subkey(key, "content")).digest())
+
+    def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
+        return DamagedObject(object=self.to_stored_name(name), repository=self.location, detail=detail)
+
+
+def _derive_subkey(key: bytes, purpose: str, length: int = 32) -> bytes:
+    return blake3(purpose.encode(), key=key).digest(length)
+
+
+def _build_nonce(chunk_index: int, *, last: bool) -> bytes:
+    # The flag detects an object that was cut at the end of a chunk.
+    return chunk_index.to_bytes(11, "big") + bytes((last,))
+
+
+def _to_plaintext_length(ciphertext_bytes: int) -> int:
+    body_bytes = ciphertext_bytes - _HEADER_BYTES
+    full_chunks, rest_bytes = divmod(body_bytes, _SEALED_CHUNK_BYTES)
+    return max(0, full_chunks * _CHUNK_BYTES + max(rest_bytes - _TAG_BYTES, 0))
+
+
+def _to_ciphertext_length(plaintext_bytes: int) -> int:
+    return _HEADER_BYTES + plaintext_bytes + max(1, -(-plaintext_bytes // _CHUNK_BYTES)) * _TAG_BYTES

@@ -1,0 +1,125 @@
+"""The protection of a repository: its identity, encryption and locks, and the rules that keep them from weakening.
+
+The format file states the protection, but an attacker with write access to the storage can replace that file. So
+`open_repository` compares it with two sources outside of the storage: the environment of this process, and what the
+cluster remembers.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+from quiesce.errors import RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
+from quiesce.text import format_protection
+from quiesce.v1.node_pb2 import RepositoryProtection
+from quiesce_core.base.paths import Bucket, parse_repository_address
+
+KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
+# The addresses, separated by commas, of repositories that may be plain although a key is configured.
+PLAIN_VARIABLE = "QUIESCE_PLAIN_REPOSITORIES"
+
+
+class Protection(NamedTuple):
+    """The id, encryption and locks of a repository. Without locks, `lock_days` is 0.
+
+    As an expectation, a value with an id must match exactly. A value without an id is a minimum.
+    """
+
+    id: str = ""
+    encrypted: bool = False
+    lock_days: int = 0
+
+    @classmethod
+    def from_message(cls, message: RepositoryProtection) -> Protection:
+        """Return the value of a protocol message."""
+        return cls(message.id, message.encrypted, message.lock_days)
+
+    def to_message(self) -> RepositoryProtection:
+        """Return the protocol message."""
+        return RepositoryProtection(id=self.id, encrypted=self.encrypted, lock_days=self.lock_days)
+
+    def satisfies(self, expected: Protection) -> bool:
+        """Return whether a repository with this protection meets an expectation."""
+        if expected.id:
+            return self == expected
+        return self.encrypted >= expected.encrypted and self.lock_days >= expected.lock_days
+
+    def __str__(self) -> str:
+        return format_protection(self.encrypted, self.lock_days) + (f" (id {self.id})" if self.id else "")
+
+
+# The expectation that every repository meets.
+ANY_PROTECTION = Protection()
+
+
+def needs_encryption(location: Path | Bucket) -> bool:
+    """Return whether this process has a key configured, and the operator has not exempted the repository.
+
+    The variable counts even if its file is missing or empty: a secret that was not mounted must not disable encryption.
+
+    Raises:
+        UnsupportedAddress: the list of exempted repositories contains an invalid address.
+    """
+    if not os.environ.get(KEY_FILE_VARIABLE):
+        return False
+    # The exemption names an address, because the storage can claim any id.
+    exempted = filter(str.strip, os.environ.get(PLAIN_VARIABLE, "").split(","))
+    return _strip_as_of(location) not in {_strip_as_of(parse_repository_address(address)) for address in exempted}
+
+
+def _strip_as_of(location: Path | Bucket) -> str:
+    """Return the address of a repository without `as-of`."""
+    return str(location._replace(as_of="") if isinstance(location, Bucket) else location)
+
+
+def check_protection(location: Path | Bucket, actual: Protection, expected: Protection) -> None:
+    """Check the protection that the storage claims for a repository.
+
+    Raises:
+        RepositoryNotEncrypted: a key is configured, and the repository is plain.
+        RepositoryChanged: the repository does not meet the expectation.
+    """
+    if not actual.encrypted and needs_encryption(location):
+        raise RepositoryNotEncrypted(repository=location, address=shlex.quote(_strip_as_of(location)))
+    if not actual.satisfies(expected):
+        raise RepositoryChanged(
+            repository=location, expected=expected, actual=actual, address=shlex.quote(str(location))
+        )
+
+
+def check_creatable(location: Path | Bucket, min_protection: Protection) -> None:
+    """Check that a backup or a copy may create a repository by itself. Raises RepositoryMissing with the remedy."""
+    if min_protection.encrypted or needs_encryption(location):
+        # With the cluster's key alone, the snapshots would be lost together with the cluster.
+        reason = "it must be encrypted, and that needs a recovery key. Create it with"
+    elif min_protection.lock_days and not isinstance(location, Bucket):
+        reason = f"it should lock snapshots for {min_protection.lock_days} days, so use a bucket with object lock. "
+        reason += "To give up the locks, create it with"
+    else:
+        return
+    raise RepositoryMissing(repository=location, detail=f"{reason} `{format_init_command(location, min_protection)}`")
+
+
+def build_missing_repository_error(location: Path | Bucket, min_protection: Protection) -> RepositoryMissing:
+    """Return the error for an address without a repository. Its remedy has the protection that is known."""
+    detail = (
+        "there is no repository there. If it already had snapshots, mount its file system first, or correct "
+        f"the address. Otherwise create it with `{format_init_command(location, min_protection)}`"
+    )
+    if isinstance(location, Bucket) and not min_protection.lock_days and not min_protection.id:
+        detail += ". Add `--lock-days` if it had locks, or gets copies of locked snapshots"
+    return RepositoryMissing(repository=location, detail=detail)
+
+
+def format_init_command(location: Path | Bucket, min_protection: Protection) -> str:
+    """Return the command that creates a repository with this encryption and, in a bucket, with these locks."""
+    arguments = ["quiesce", "repository", "init", _strip_as_of(location)]
+    if min_protection.encrypted or needs_encryption(location):
+        key_file = os.environ.get(KEY_FILE_VARIABLE) or "cluster.key"
+        arguments += ["--key-file", key_file, "--recovery-key-file", "recovery.key"]
+    if min_protection.lock_days and isinstance(location, Bucket):
+        arguments += ["--lock-days", str(min_protection.lock_days)]
+    return shlex.join(arguments)

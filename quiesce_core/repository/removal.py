@@ -1,0 +1,326 @@
+"""Removes snapshots, and protects them from removal by pins: for a user, or while a process reads a snapshot.
+
+A snapshot is removed by removing its manifest. Objects that only this snapshot needed become garbage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+
+from quiesce.errors import (
+    DamagedObject,
+    LastSnapshot,
+    QuiesceError,
+    RepositoryFull,
+    RepositoryUnusable,
+    SnapshotBeingRemoved,
+    SnapshotPinned,
+    UnknownSnapshot,
+)
+from quiesce.text import clock_ms
+from quiesce_core.repository import markers, storage
+from quiesce_core.repository.markers import Pin, StoredMarker
+from quiesce_core.repository.repository import Repository, find_missing_object, list_snapshot_objects
+from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
+
+
+@dataclass(frozen=True, slots=True)
+class RemovalContext:
+    """The state of a repository before a snapshot is removed. Snapshots that are also being removed are not in `remaining`.
+
+    `target` is the manifest of the snapshot; None if it cannot be read.
+    """
+
+    target: Manifest | None
+    remaining: list[Manifest]
+    pins: dict[str, str]
+
+
+def remove_snapshot(
+    repository: Repository,
+    snapshot_id: str,
+    check: Callable[[RemovalContext], None],
+    *,
+    now_ms: int,
+    other_ids: Collection[str] | None = None,
+) -> bool:
+    """Remove a snapshot. Return False if it did not exist. The call can be repeated after a crash.
+
+    The removal is written before `check` looks at the repository. So a process that later changes what `check` has seen
+    also sees the removal. `other_ids` are the ids of the other snapshots that `check` gets (default: all).
+
+    Raises:
+        SnapshotPinned: the snapshot is pinned, or is being read.
+        QuiesceError: `check` has raised it. The snapshot stays.
+    """
+    if not is_snapshot_id(snapshot_id):
+        raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+    delete_intents = markers.open_delete_intents(repository.objects)
+    marker = markers.DeletionMarker(snapshot_id, markers.describe_process(), now_ms)
+    intent_name = delete_intents.add(snapshot_id, marker)
+    try:
+        existed = _check_removable(repository, snapshot_id, check, intent_name, now_ms, other_ids)
+        markers.open_tombstones(repository.objects).add(snapshot_id, marker)
+        repository.objects.delete(storage.format_manifest_name(snapshot_id))
+        for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
+            repository.objects.delete(drill.name)
+    except Exception:
+        delete_intents.remove(intent_name)
+        raise
+    # This includes the notes of processes that died while they removed this snapshot.
+    for name, _ in delete_intents.list_names(snapshot_id):
+        delete_intents.remove(name)
+    return existed
+
+
+def _check_removable(
+    repository: Repository,
+    snapshot_id: str,
+    check: Callable[[RemovalContext], None],
+    intent_name: str,
+    now_ms: int,
+    other_ids: Collection[str] | None,
+) -> bool:
+    """Return whether the snapshot exists. Raise an error if it must stay."""
+    pins = read_pin_reasons(repository, now_ms)
+    if snapshot_id in pins:
+        raise SnapshotPinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
+    if not has_snapshot(repository, snapshot_id):
+        return False
+    check(_read_removal_context(repository, snapshot_id, pins, other_ids))
+    if not markers.open_delete_intents(repository.objects).exists(intent_name):
+        # Another process considered this removal abandoned. The snapshot may have been pinned since.
+        raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by="another process")
+    return True
+
+
+def _read_removal_context(
+    repository: Repository, snapshot_id: str, pins: dict[str, str], other_ids: Collection[str] | None
+) -> RemovalContext:
+    deleting_ids = {subject for _, subject in markers.open_delete_intents(repository.objects).list_names()}
+    if other_ids is None:
+        manifests = repository.list_snapshots(lambda _: None)
+    else:
+        manifests = []
+        for other_id in {snapshot_id, *other_ids}:
+            with contextlib.suppress(DamagedObject, UnknownSnapshot):
+                manifests.append(repository.read_manifest(other_id))
+    target = next((manifest for manifest in manifests if manifest.snapshot_id == snapshot_id), None)
+    return RemovalContext(
+        target, [manifest for manifest in manifests if manifest.snapshot_id not in deleting_ids], pins
+    )
+
+
+# Longer than the difference between clocks. If a reader dies, its pin holds for this long.
+READER_PIN_TTL_MS = 3_600_000
+
+
+def pin_snapshot(
+    repository: Repository, snapshot_id: str, reason: str, *, owner: str, now_ms: int, until_ms: int | None = None
+) -> str:
+    """Protect a snapshot from removal, and return the name of the pin. An equal pin without an end is reused.
+
+    This writes the pin and then reads the removals. `remove_snapshot` writes its removal and then reads the pins. So at
+    least one of the two sees the other.
+
+    Raises:
+        UnknownSnapshot: no snapshot has this id.
+        SnapshotBeingRemoved: another process is removing the snapshot.
+    """
+    repository.read_manifest(snapshot_id)
+    pins = markers.open_pins(repository.objects)
+    new_pin = Pin(snapshot_id, reason, owner, now_ms, until_ms)
+    if until_ms is None:
+        for name, _ in pins.list_names(snapshot_id):
+            with contextlib.suppress(DamagedObject):
+                existing_pin = pins.read(name)
+                if existing_pin is not None and (existing_pin.reason, existing_pin.by, existing_pin.until_ms) == (
+                    reason,
+                    owner,
+                    None,
+                ):
+                    return name
+    name = pins.add(snapshot_id, new_pin)
+    try:
+        for intent in markers.open_delete_intents(repository.objects).read_all(snapshot_id):
+            raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by=intent.value.by)
+        if not has_snapshot(repository, snapshot_id):
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+    except QuiesceError:
+        pins.remove(name)
+        raise
+    return name
+
+
+def unpin_snapshot(repository: Repository, snapshot_id: str) -> int:
+    """Remove the pins that users have set on a snapshot, and return their number. Pins of readers stay.
+
+    Raises:
+        UnknownSnapshot: the text is not a snapshot id. `latest` is not accepted, because it may have been another
+            snapshot when the pin was set.
+    """
+    if not is_snapshot_id(snapshot_id):
+        raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+    pins = markers.open_pins(repository.objects)
+    # This includes pins that cannot be read, because the user has decided to remove them all.
+    user_pin_names = [name for name, _ in pins.list_names(snapshot_id) if _read_pin_expiry_ms(repository, name) is None]
+    for name in user_pin_names:
+        pins.remove(name)
+    return len(user_pin_names)
+
+
+def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
+    """Give the copies in `target` the pins that users have set in `source`, and remove those that users have removed.
+
+    A copy keeps its pins if its original has disappeared, because it may be the last one.
+    """
+    owner = f"repository {source.id}"
+    # Read the target first. Then a pin that another process copies at this moment is not taken for a removed one.
+    copied_pins = [marker for marker in list_active_pins(target, now_ms) if marker.value.by == owner]
+    reasons = {
+        marker.subject: marker.value.reason
+        for marker in list_active_pins(source, now_ms)
+        if marker.value.until_ms is None
+    }
+    for snapshot_id in reasons.keys() - {marker.subject for marker in copied_pins}:
+        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
+            pin_snapshot(target, snapshot_id, reasons[snapshot_id], owner=owner, now_ms=now_ms)
+    for marker in copied_pins:
+        if marker.subject not in reasons and (
+            has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject})
+        ):
+            markers.open_pins(target.objects).remove(marker.name)
+
+
+def _read_pin_expiry_ms(repository: Repository, pin_name: str) -> int | None:
+    try:
+        stored_pin = markers.open_pins(repository.objects).read(pin_name)
+    except DamagedObject:
+        return None
+    return None if stored_pin is None else stored_pin.until_ms
+
+
+def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:
+    """Return the pins that hold now. A pin that cannot be read holds, too."""
+    pins, active_pins = markers.open_pins(repository.objects), []
+    for name, subject in pins.list_names(snapshot_id):
+        try:
+            stored_pin = pins.read(name)
+        except DamagedObject:
+            stored_pin = Pin(subject, f"its pin {name} cannot be read", "somebody", 0)
+        if stored_pin is not None and (stored_pin.until_ms is None or stored_pin.until_ms > now_ms):
+            active_pins.append(StoredMarker(name, subject, stored_pin))
+    return active_pins
+
+
+def read_pin_reasons(repository: Repository, now_ms: int, snapshot_id: str = "") -> dict[str, str]:
+    """Return why snapshots are pinned, by snapshot id."""
+    reasons: dict[str, list[str]] = {}
+    for marker in list_active_pins(repository, now_ms, snapshot_id):
+        reasons.setdefault(marker.subject, []).append(f"{marker.value.reason} ({marker.value.by})")
+    return {pinned_id: "; ".join(texts) for pinned_id, texts in reasons.items()}
+
+
+def has_snapshot(repository: Repository, snapshot_id: str) -> bool:
+    """Return whether there is a manifest with this id, even if it is damaged."""
+    try:
+        repository.objects.get_size(storage.format_manifest_name(snapshot_id))
+    except FileNotFoundError:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def pin_while_reading(
+    repository: Repository,
+    snapshot_id: str,
+    reason: str,
+    *,
+    on_pin_failure: Callable[[QuiesceError], None],
+    clock: Callable[[], int] = clock_ms,
+    ttl_ms: int = READER_PIN_TTL_MS,
+) -> Iterator[None]:
+    """Protect a snapshot from removal while the block reads it. A thread renews the pin.
+
+    The block also runs if the pin cannot be written, for example because the repository is read-only. `on_pin_failure`
+    is then called with the error.
+
+    Raises:
+        UnknownSnapshot, SnapshotBeingRemoved: as in `pin_snapshot`.
+    """
+
+    def write_pin() -> str:
+        now_ms = clock()
+        return pin_snapshot(
+            repository, snapshot_id, reason, owner=markers.describe_process(), now_ms=now_ms, until_ms=now_ms + ttl_ms
+        )
+
+    try:
+        name = write_pin()
+    except (RepositoryUnusable, RepositoryFull, DamagedObject) as error:
+        on_pin_failure(error)
+        yield
+        return
+    stopped = threading.Event()
+
+    def renew_pin() -> None:
+        nonlocal name
+        while not stopped.wait(ttl_ms / 6_000):
+            # If this renewal fails, the old pin still holds for several rounds.
+            with contextlib.suppress(QuiesceError):
+                old_name, name = name, write_pin()
+                markers.open_pins(repository.objects).remove(old_name)
+
+    renewer = threading.Thread(target=renew_pin, name="pin", daemon=True)
+    renewer.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        renewer.join(5.0)
+        # If this fails, the pin expires by itself.
+        with contextlib.suppress(QuiesceError):
+            markers.open_pins(repository.objects).remove(name)
+
+
+def select_intact_snapshots(repository: Repository, manifests: list[Manifest]) -> list[Manifest]:
+    """Return the snapshots whose objects all exist with the right lengths, and are not known to be damaged."""
+    pack_sizes, damaged_names = repository.list_pack_sizes(), markers.read_damaged_objects(repository.objects)
+    return [
+        manifest
+        for manifest in manifests
+        if find_missing_object(repository, manifest, pack_sizes) is None
+        and damaged_names.isdisjoint(list_snapshot_objects(manifest))
+    ]
+
+
+def build_min_redundancy_check(
+    repository: Repository, min_snapshots: int = 1, is_same_cluster: Callable[[Manifest], bool] | None = None
+) -> Callable[[RemovalContext], None]:
+    """Return a check that raises LastSnapshot if fewer than `min_snapshots` snapshots could replace the removed one.
+
+    A replacement is undamaged, has all its databases, and is of the same cluster. If a policy made the removed
+    snapshot, only snapshots of that policy count. A damaged snapshot is protected too, because it may be repaired.
+    `is_same_cluster` says which snapshots count as those of the same cluster, if some were handed over.
+    """
+
+    def check_redundancy(context: RemovalContext) -> None:
+        target = context.target
+        if target is None:
+            return
+        replacements = [
+            manifest
+            for manifest in context.remaining
+            if (is_same_cluster(manifest) if is_same_cluster else manifest.cluster_id == target.cluster_id)
+            and target.policy in ("", manifest.policy)
+            and manifest.contains_databases_of(target)
+        ]
+        intact_count = len(select_intact_snapshots(repository, replacements))
+        if intact_count < min_snapshots:
+            owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"
+            raise LastSnapshot(snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots)
+
+    return check_redundancy

@@ -1,0 +1,555 @@
+"""A repository: stored snapshots, which can be used without a cluster.
+
+A manifest is published last, if all objects that it names exist and will stay. A writer first writes its claim and then
+reads the sweeps. A collector first writes its sweep and then reads the claims and manifests. So at least one of the two
+sees the other, even if one of them stands still for any time in between.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import uuid
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from quiesce.errors import (
+    DamagedObject,
+    LeaseLost,
+    RepositoryUnusable,
+    SnapshotExists,
+    SnapshotObjectGone,
+    UnknownSnapshot,
+)
+from quiesce.text import clock_ms
+from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.repository import markers, storage
+from quiesce_core.repository.protection import (
+    ANY_PROTECTION,
+    Protection,
+    build_missing_repository_error,
+    check_creatable,
+    check_protection,
+)
+from quiesce_core.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
+from quiesce_core.snapshot.containers import (
+    MalformedObject,
+    PackEntry,
+    compute_digest,
+    parse_pack_index,
+    seal_json,
+    unseal_json,
+)
+from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
+from quiesce_core.snapshot.manifest import (
+    LATEST,
+    Manifest,
+    decode_manifest,
+    encode_manifest,
+    encode_withdrawal,
+    is_snapshot_id,
+    is_withdrawal,
+)
+from quiesce_core.snapshot.pages import PageTable, decode_table, encode_table
+
+if TYPE_CHECKING:
+    from quiesce_core.repository.encrypted import EncryptedStore
+
+# Manifests are read in parallel, because a request to a bucket takes some 20 ms.
+_READ_AHEAD = 8
+# Manifests by the name and the version of their object. None: the object is no snapshot.
+_ManifestCache = dict[tuple[str, str], Manifest | None]
+# The manifests of the last listing, by repository. Otherwise a daemon would download all manifests
+# again for each backup. Only buckets are cached, because only their objects have versions.
+_MANIFEST_CACHES: dict[tuple[str, Protection], _ManifestCache] = {}
+# The length of a nonce. With a nonce, an object with the same content gets another name.
+NONCE_BYTES = 16
+# The encryption that version 2 of the format has.
+ENCRYPTION = "aes-256-gcm"
+# A lock cannot be undone, so a typing error must not lock objects for a century.
+MAX_LOCK_DAYS = 3_650
+_REPOSITORY_ID = re.compile(r"[A-Za-z0-9_-]{1,128}")
+
+
+class ObjectLockSettings(NamedTuple):
+    """The locks of a repository: the bucket, and for how many days after a snapshot its objects are locked."""
+
+    bucket: Bucket
+    days: int
+
+
+def open_repository(
+    address: str | Path,
+    *,
+    create: bool = False,
+    expected: Protection = ANY_PROTECTION,
+    key: str = "",
+    has_waiting_clients: Callable[[], bool] = lambda: True,
+) -> Repository:
+    """Open a repository. With `create`, a repository is created if the place is empty.
+
+    Every reader and writer opens repositories here, so the rules of protection.py apply to all of them.
+
+    Args:
+        address: an address as users write it, see `quiesce_core.base.paths`; or a Path, which is not parsed.
+        create: create a plain repository with the expected locks if there is none, and no encryption is required.
+        expected: the protection that the repository must have.
+        key: a key of the repository, if it is encrypted. The default are those in the file that QUIESCE_KEY_FILE names.
+        has_waiting_clients: see `DirectoryStore`.
+
+    Raises:
+        RepositoryLocked: the repository is encrypted, and the key is missing or wrong.
+        RepositoryNotEncrypted: a key is configured, and the repository is plain.
+        RepositoryChanged: it does not have the expected protection.
+        UnsupportedAddress: the address names neither a directory nor a place in a bucket.
+        RepositoryMissing: there is no repository.
+        RepositoryUnusable: its format is unknown, or the storage cannot be read.
+        RepositoryFull: there is not enough free space to create one.
+        DamagedObject: the format file of the repository was changed.
+    """
+    location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
+    objects = open_store(location, has_waiting_clients)
+    try:
+        data = objects.get(storage.FORMAT)
+    except FileNotFoundError:
+        if not create or expected.id:
+            # If a mount is missing, a backup would create an empty repository on the wrong disk.
+            raise build_missing_repository_error(location, expected) from None
+        check_creatable(location, expected)
+        if expected.lock_days:
+            check_lockable(location)
+        data = create_format_file(objects, Protection(uuid.uuid4().hex, lock_days=expected.lock_days))
+    protection = parse_format_file(objects, data)
+    locking = (
+        ObjectLockSettings(location, protection.lock_days)
+        if protection.lock_days and isinstance(location, Bucket)
+        else None
+    )
+    # A directory locks nothing, even if its files were copied from a locked bucket.
+    check_protection(location, protection if locking else protection._replace(lock_days=0), expected)
+    if protection.encrypted:
+        # Imported here, because the library takes time to load, and a worker should start quickly.
+        from quiesce_core.repository.encrypted import EncryptedStore
+        from quiesce_core.repository.keys import read_configured_keys, unlock_keyring
+
+        keyring = unlock_keyring(objects, protection.id, [key] if key else read_configured_keys(objects.location))
+        return Repository(objects, protection.id, EncryptedStore(objects, keyring), locking)
+    return Repository(objects, protection.id, locking=locking)
+
+
+def check_lockable(location: Path | Bucket) -> None:
+    """Check that a storage can lock objects. Raises RepositoryUnusable otherwise."""
+    if not isinstance(location, Bucket):
+        raise RepositoryUnusable(repository=location, detail="only objects in a bucket can be locked")
+    # Imported here, because the library takes time to load.
+    from quiesce_core.repository.versions import BucketVersions
+
+    BucketVersions(location).check_lockable()
+
+
+def parse_format_file(objects: ObjectStore, data: bytes) -> Protection:
+    """Return the content of a format file."""
+    try:
+        document = unseal_json(data)
+    except MalformedObject as error:
+        raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail=error) from error
+    version, encryption, lock_days = (
+        document.get("version"),
+        document.get("encryption", ""),
+        document.get("lock_days", 0),
+    )
+    is_supported = encryption in ("", ENCRYPTION) and type(lock_days) is int and 0 <= lock_days <= MAX_LOCK_DAYS
+    if document.get("format") != _FORMAT_NAME or not is_supported or version != (2 if encryption or lock_days else 1):
+        detail = (
+            f"it has format {document.get('format')}, version {version} {encryption}; "
+            f"this software knows {_FORMAT_NAME}, versions 1 and 2"
+        )
+        raise RepositoryUnusable(repository=objects.location, detail=detail)
+    if not isinstance(document.get("id"), str) or not _REPOSITORY_ID.fullmatch(document["id"]):
+        # An empty id would turn the cluster's expectation into a mere minimum.
+        raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail="it has no valid id")
+    return Protection(document["id"], bool(encryption), lock_days)
+
+
+def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] = lambda: True) -> ObjectStore:
+    """Return the storage in a directory or in a bucket. `has_waiting_clients`: see `DirectoryStore`."""
+    if isinstance(location, Path):
+        return DirectoryStore(location, has_waiting_clients)
+    # Most processes never use a bucket, and the libraries take time to load.
+    if location.as_of:
+        from quiesce_core.repository.versions import AsOfStore
+
+        return AsOfStore(location)
+    from quiesce_core.repository.bucket import BucketStore
+
+    return BucketStore(location)
+
+
+def create_format_file(objects: ObjectStore, protection: Protection) -> bytes:
+    """Write the format file of a new repository, and return the one that is there now."""
+    objects.check_empty()
+    options = {"encryption": ENCRYPTION if protection.encrypted else "", "lock_days": protection.lock_days}
+    set_options = {key: value for key, value in options.items() if value}
+    data = seal_json({"format": _FORMAT_NAME, "version": 2 if set_options else 1, **set_options, "id": protection.id})
+    objects.put_if_absent(storage.FORMAT, data)
+    if objects.put_if_absent(storage.FORMAT, data):
+        # Some servers ignore the condition. Two writers could then destroy each other's objects.
+        detail = "its server overwrites objects instead of refusing to. It must support `If-None-Match: *`"
+        raise RepositoryUnusable(repository=objects.location, detail=detail)
+    return objects.get(storage.FORMAT)
+
+
+class Repository:
+    """An open repository. Several threads may use it at the same time."""
+
+    def __init__(
+        self,
+        objects: ObjectStore,
+        repository_id: str,
+        encrypted: EncryptedStore | None = None,
+        locking: ObjectLockSettings | None = None,
+    ) -> None:
+        self.objects = encrypted or objects
+        self.id = repository_id
+        self.encrypted = encrypted
+        self.locking = locking
+        self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
+
+    @property
+    def location(self) -> str:
+        """The location of the repository, as messages show it to users."""
+        return self.objects.location
+
+    def list_snapshots(self, on_damage: Callable[[DamagedObject], None] | None = None) -> list[Manifest]:
+        """Return the manifests of all snapshots, the oldest first.
+
+        Raises:
+            DamagedObject: a manifest is damaged. If `on_damage` is given, it gets the error, and the list continues.
+        """
+        manifests = list(self.iter_manifests_newest_first(on_damage))
+        return sorted(manifests, key=lambda m: (m.started_ms, m.log_position.term, m.log_position.index, m.snapshot_id))
+
+    def list_snapshot_ids(self) -> set[str]:
+        """Return the ids of all snapshots, without reading their manifests."""
+        names = (info.name for info in self.objects.list_objects(storage.SNAPSHOTS))
+        return set(filter(None, map(storage.parse_manifest_name, names)))
+
+    def iter_manifests_newest_first(
+        self, on_damage: Callable[[DamagedObject], None] | None = None
+    ) -> Iterator[Manifest]:
+        """Yield the manifests by descending snapshot id: ids begin with the time. They are read as they are needed.
+
+        Raises:
+            DamagedObject: as in `list_snapshots`.
+        """
+        infos = [
+            info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
+        ]
+        infos.sort(key=lambda info: info.name, reverse=True)
+        old_cache, new_cache = _MANIFEST_CACHES.get((self.location, self.protection), {}), {}
+        # Snapshots share most of their packs. With separate objects, a thousand snapshots would take a gigabyte.
+        packs = {pack: pack for manifest in old_cache.values() if manifest is not None for pack in manifest.packs}
+        with ThreadPoolExecutor(_READ_AHEAD, thread_name_prefix="manifests") as pool:
+            # Only objects in buckets have a version. Files are read faster without threads.
+            read_all = pool.map if infos and infos[0].version else map
+            for start in range(0, len(infos), _READ_AHEAD):
+                batch = infos[start : start + _READ_AHEAD]
+                for info, result in zip(
+                    batch, read_all(partial(self._read_listed_manifest, old_cache), batch), strict=True
+                ):
+                    if isinstance(result, DamagedObject):
+                        if on_damage is None:
+                            raise result
+                        on_damage(result)
+                        continue
+                    if info.version:
+                        new_cache[info.name, info.version] = result
+                    if result is not None:
+                        result.packs[:] = [packs.setdefault(pack, pack) for pack in result.packs]
+                        yield result
+        _MANIFEST_CACHES[self.location, self.protection] = new_cache
+
+    def _read_listed_manifest(self, cache: _ManifestCache, info: ObjectInfo) -> Manifest | DamagedObject | None:
+        """Return the manifest in a listed object, the error if it is damaged, or None if there is no snapshot."""
+        if (info.name, info.version) in cache:
+            return cache[info.name, info.version]
+        try:
+            return self.read_manifest(storage.parse_manifest_name(info.name) or "")
+        except UnknownSnapshot:
+            return None  # deleted since it was listed, or withdrawn
+        except DamagedObject as damage:
+            return damage
+
+    def read_manifest(self, snapshot_id: str) -> Manifest:
+        """Return the manifest of a snapshot.
+
+        Raises:
+            UnknownSnapshot: no snapshot has this id.
+            DamagedObject: the manifest was changed, or belongs to another snapshot.
+        """
+        return self.read_manifest_bytes(snapshot_id)[0]
+
+    def read_manifest_bytes(self, snapshot_id: str) -> tuple[Manifest, bytes]:
+        """Return the manifest of a snapshot, and its bytes in the repository.
+
+        Raises:
+            UnknownSnapshot: no snapshot has this id.
+            DamagedObject: the manifest was changed, or belongs to another snapshot.
+        """
+        if not is_snapshot_id(snapshot_id):
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self.location)
+        name = storage.format_manifest_name(snapshot_id)
+        try:
+            data = self.objects.get(name)
+        except FileNotFoundError:
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self.location) from None
+        try:
+            manifest = decode_manifest(data)
+        except MalformedObject as error:
+            if is_withdrawal(data):
+                raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self.location) from None
+            raise self.build_damage_error(name, error) from error
+        if manifest.snapshot_id != snapshot_id:
+            raise self.build_damage_error(name, f"it is the manifest of snapshot {manifest.snapshot_id}")
+        return manifest, data
+
+    def find_snapshot(self, snapshot_id: str, cluster_id: str = "") -> Manifest:
+        """Return the manifest of a snapshot.
+
+        Args:
+            snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
+            cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id. If it is empty,
+                `latest` requires that all snapshots are of one history.
+
+        Raises:
+            UnknownSnapshot: there is no such snapshot.
+            SeveralClusters: `latest` is ambiguous, because there are snapshots of several histories.
+            DamagedObject: the manifest is damaged. With `latest`, any manifest is, because it might be the newest one.
+        """
+        if snapshot_id == LATEST:
+            return find_latest_snapshot(self.list_snapshots(), cluster_id, self.location)
+        manifest = self.read_manifest(snapshot_id)
+        if not select_cluster_snapshots([manifest], cluster_id):
+            raise UnknownSnapshot(snapshot_id=f"{snapshot_id} of cluster {cluster_id}", repository=self.location)
+        return manifest
+
+    def publish_manifest(self, manifest: Manifest) -> None:
+        """Publish a snapshot atomically. The repository must already contain all objects that the manifest names.
+
+        It is no error to publish the same manifest twice, because the answer to the first call may have been lost.
+
+        Raises:
+            SnapshotExists: another snapshot has this id.
+            LeaseLost: another coordinator has taken the job over, and has withdrawn the snapshot.
+            SnapshotObjectGone: an object that the manifest names is missing, or about to be removed.
+            RepositoryFull: there is not enough free space.
+            RepositoryUnusable: the manifest could not be written.
+        """
+        publish_snapshot(self, manifest, clock_ms())
+
+    def withdraw_snapshot(self, snapshot_id: str, reason: str) -> bool:
+        """Ensure that this snapshot can never be published. Return False if it is already published.
+
+        Raises:
+            RepositoryFull: there is not enough free space.
+            RepositoryUnusable: the withdrawal could not be written.
+        """
+        name = storage.format_manifest_name(snapshot_id)
+        if self.objects.put_if_absent(name, encode_withdrawal(snapshot_id, reason)) or is_withdrawal(
+            self.objects.get(name)
+        ):
+            return True
+        # The process that published the snapshot may have died before it locked the manifest.
+        self.lock_manifest(snapshot_id)
+        return False
+
+    def lock_manifest(self, snapshot_id: str) -> None:
+        """Lock a published manifest, if the repository has locks."""
+        self._lock_object(storage.format_manifest_name(snapshot_id))
+
+    def _lock_object(self, name: str) -> None:
+        if self.locking is not None:
+            from quiesce_core.repository.versions import lock_object
+
+            lock_object(self.locking, self.objects.to_stored_name(name), clock_ms())
+
+    def read_table(self, manifest: Manifest) -> PageTable:
+        """Return the page table of a snapshot.
+
+        Raises:
+            DamagedObject: the page table is missing or was changed.
+        """
+        name = storage.format_table_name(manifest.table.digest)
+        data = self.get_verified(name, manifest.table.digest, manifest.table.size)
+        try:
+            return decode_table(data)
+        except MalformedObject as error:
+            raise self.build_damage_error(name, error) from error
+
+    def put_table(self, table: PageTable, excluded_names: Collection[str] = ()) -> tuple[str, int]:
+        """Store a page table, and return its digest and length. If its name is in `excluded_names`, it gets another name.
+
+        Raises:
+            RepositoryFull: there is not enough free space.
+            RepositoryUnusable: the page table could not be written.
+        """
+        data = encode_table(table)
+        while storage.format_table_name(name_digest := compute_digest(data).hex()) in excluded_names:
+            data = encode_table(table, os.urandom(NONCE_BYTES))
+        self.put_content_addressed(storage.format_table_name(name_digest), data)
+        return name_digest, len(data)
+
+    def put_pack(self, data: bytes, data_digest: bytes) -> bool:
+        """Store a pack. Return False if it exists and is undamaged. Raises the same errors as `put_table`."""
+        return self.put_content_addressed(storage.format_pack_name(data_digest.hex()), data)
+
+    def put_content_addressed(self, name: str, data: bytes) -> bool:
+        """Store an object whose name is the digest of its content. Return False if it exists and is undamaged."""
+        if self.objects.put_if_absent(name, data):
+            return True
+        # Compare the contents. A damaged copy must not become part of another snapshot.
+        with contextlib.suppress(DamagedObject, FileNotFoundError):
+            if self.objects.get(name, len(data)) == data:
+                return False
+        self.objects.replace(name, data)
+        return True
+
+    def replace_content_addressed(self, name: str, data: bytes) -> None:
+        """Replace a damaged or missing object that snapshots need. Lock it like a new one.
+
+        Raises:
+            RepositoryFull, RepositoryUnusable: the object could not be written.
+        """
+        self.objects.replace(name, data)
+        self._lock_object(name)
+
+    def get_verified(self, name: str, expected_digest: str, size: int) -> bytes:
+        """Return a whole object whose digest is known.
+
+        Raises:
+            DamagedObject: the object is missing or was changed.
+        """
+        try:
+            data = self.objects.get(name, size)
+        except FileNotFoundError:
+            raise self.build_damage_error(name, "it is missing") from None
+        if len(data) != size:
+            raise self.build_damage_error(name, f"it is {len(data)} bytes long, not {size}")
+        if compute_digest(data).hex() != expected_digest:
+            raise self.build_damage_error(name, "its bytes do not fit its digest")
+        return data
+
+    def list_packs(self) -> dict[str, ObjectInfo]:
+        """Return all packs in the repository by their digests."""
+        digests_and_infos = (
+            (storage.parse_pack_name(info.name), info) for info in self.objects.list_objects(storage.PACKS)
+        )
+        return {pack: info for pack, info in digests_and_infos if pack is not None}
+
+    def list_pack_sizes(self) -> dict[str, int]:
+        """Return the lengths in bytes of all packs in the repository, by their digests."""
+        return {pack: info.size for pack, info in self.list_packs().items()}
+
+    def read_pack_index(self, pack: str, size: int) -> list[PackEntry]:
+        """Return the index at the end of a pack. The segments themselves are not checked.
+
+        Raises:
+            DamagedObject: the index is damaged, or the pack is missing.
+        """
+        name = storage.format_pack_name(pack)
+        index: list[PackEntry] | int = 0
+        try:
+            while isinstance(index, int):
+                index = parse_pack_index(size, self.objects.get_range(name, size - index, index))
+        except MalformedObject as error:
+            raise self.build_damage_error(name, error) from error
+        except FileNotFoundError:
+            raise self.build_damage_error(name, "it is missing") from None
+        return index
+
+    def record_key_use(self, now_ms: int) -> None:
+        """Record that the key of this process has opened snapshots, if the repository is encrypted."""
+        if self.encrypted:
+            from quiesce_core.repository.keys import record_key_test
+
+            record_key_test(self.encrypted.inner, self.encrypted.keyring.slot, now_ms)
+
+    def build_damage_error(self, name: str, detail: object) -> DamagedObject:
+        """Return the error for an object of this repository."""
+        return DamagedObject(object=self.objects.to_stored_name(name), repository=self.location, detail=detail)
+
+
+def list_snapshot_objects(manifest: Manifest) -> list[str]:
+    """Return the names of all objects that a snapshot needs, without its manifest."""
+    return [
+        storage.format_table_name(manifest.table.digest),
+        *(storage.format_pack_name(pack.digest) for pack in manifest.packs),
+    ]
+
+
+def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) -> None:
+    """Publish a snapshot atomically. `Repository.publish_manifest` describes the errors."""
+    objects, object_names = repository.objects, list_snapshot_objects(manifest)
+    name, data = storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest)
+    # The beginning of this file explains the claim.
+    claims, writers = markers.open_claims(objects), markers.open_writers(objects)
+    claim_name = claims.add(
+        manifest.snapshot_id, markers.Claim(manifest.snapshot_id, markers.describe_process(), now_ms, object_names)
+    )
+    try:
+        unusable_name = find_unusable_object(repository, manifest)
+        if unusable_name is None:
+            if repository.locking is not None:
+                from quiesce_core.repository.versions import lock_snapshot_objects
+
+                lock_snapshot_objects(repository, repository.locking, manifest, now_ms)
+            if not objects.put_if_absent(name, data) and (existing_data := objects.get(name)) != data:
+                if is_withdrawal(existing_data):
+                    raise LeaseLost(epoch=manifest.log_position.epoch)
+                raise SnapshotExists(snapshot_id=manifest.snapshot_id, repository=repository.location)
+            if (
+                claims.read(claim_name) is None
+                and (unusable_name := find_unusable_object(repository, manifest)) is not None
+            ):
+                # This process stood still for so long that its claim was removed as abandoned. It published too late.
+                objects.delete(name)
+        if unusable_name is not None:
+            raise SnapshotObjectGone(
+                snapshot_id=manifest.snapshot_id, object=unusable_name, repository=repository.location
+            )
+        repository.lock_manifest(manifest.snapshot_id)
+    finally:
+        claims.remove(claim_name)
+    for writer, _ in writers.list_names(manifest.snapshot_id):
+        writers.remove(writer)
+
+
+def find_unusable_object(repository: Repository, manifest: Manifest) -> str | None:
+    """Return an object of a snapshot that is missing, damaged or about to be removed; None if all objects stay."""
+    # Read the sweeps first. If a sweep is already gone, the objects that it removed are found missing below.
+    unusable_names = markers.find_unusable_objects(repository.objects)
+    for name in list_snapshot_objects(manifest):
+        if name in unusable_names:
+            return name
+    return find_missing_object(repository, manifest, repository.list_pack_sizes())
+
+
+def find_missing_object(repository: Repository, manifest: Manifest, pack_sizes: dict[str, int]) -> str | None:
+    """Return an object of a snapshot that is missing or has a wrong length. `pack_sizes` are the lengths of all packs."""
+    table_name = storage.format_table_name(manifest.table.digest)
+    try:
+        if repository.objects.get_size(table_name) != manifest.table.size:
+            return table_name
+    except FileNotFoundError:
+        return table_name
+    return next(
+        (storage.format_pack_name(pack.digest) for pack in manifest.packs if pack_sizes.get(pack.digest) != pack.size),
+        None,
+    )
+
+
+_FORMAT_NAME = "quiesce-repository"

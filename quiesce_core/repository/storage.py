@@ -1,0 +1,504 @@
+"""The storage that a repository needs: whole objects that are written once, under names with `/`.
+
+`DirectoryStore` keeps them as files. Each is written to a temporary file, synced, and then linked to its name.
+`BucketStore` in bucket.py keeps them in a bucket.
+
+The names of the objects are here too. Format: docs/formats/repository.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import re
+import stat
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce_core.base.durable_files import fsync
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
+
+# A folder with more objects does not belong to a repository that this software created.
+MAX_LISTED_OBJECTS = 1_000_000
+
+
+class ObjectInfo(NamedTuple):
+    """An object in a listing.
+
+    `size` is in bytes. `modified_ms` is the time of its creation in Unix milliseconds, on the clock of the storage.
+    `version` changes whenever the object does; empty: unknown.
+    """
+
+    name: str
+    size: int
+    modified_ms: int = 0
+    version: str = ""
+
+
+class ObjectStore(Protocol):
+    """A storage for objects. Its contents are not trusted.
+
+    Every method may raise RepositoryUnusable. The methods that read raise FileNotFoundError if the object does not
+    exist. They raise DamagedObject if it cannot be read, is not a regular object, or is too long.
+    """
+
+    @property
+    def location(self) -> str:
+        """The location of the storage, as messages show it to users."""
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name that an object has in the storage, as messages show it to users."""
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Store a whole object durably, or nothing. Return False, without any change, if the name is taken.
+
+        Raises:
+            RepositoryFull: there is not enough free space.
+        """
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Store a whole object durably in the place of a damaged one. At any time, one of the two exists.
+
+        Use this only if the name determines the content, as for packs. Other processes may do the same at this moment.
+        It raises the errors of `put_if_absent`.
+        """
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes. The default is for sealed JSON."""
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object. It is shorter if the object ends earlier."""
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object."""
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order, including damaged ones."""
+
+    def delete(self, name: str) -> None:
+        """Remove an object durably. It is no error if it does not exist. Its absence is then durable, too."""
+
+    def check_empty(self) -> None:
+        """Check that a new repository can begin here. Raises RepositoryUnusable if there is anything else."""
+
+    def check_writable(self) -> None:
+        """Write something and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Remove the files that dead writers have left. `now_s` is Unix time in seconds."""
+
+    def abort_writes(self) -> None:
+        """Remove what this process is writing. Call this before the process ends in the middle of a write."""
+
+
+# The end of the error for an address that is neither empty nor a repository.
+NOT_A_REPOSITORY_HINT = (
+    "and is not a repository. If a repository has lost its `format.json`, put your copy of it back. "
+    "A new repository needs an empty address"
+)
+_TEMP_SUFFIX = ".part"
+# Longer than the upload of one object, and than the difference between the clocks of machines that share a file system.
+TEMP_FILE_GRACE_S = 24 * 3600.0
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+# A node may write its log to the same disk, and each of its clients waits for that. So a large object is written in
+# parts with pauses. Without them, the p99 latency of clients doubled during the upload of a pack.
+_SYNC_CHUNK_BYTES = 256 << 10
+# The pause after a part, relative to the time for the part. The limit keeps slow disks from getting much slower.
+_PAUSE_FACTOR, _MAX_PAUSE_S = 3.0, 0.003
+# Errors of link(2) on file systems without hard links.
+_NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
+# Each part of an object's name. Other files in a repository are not objects.
+_NAME_COMPONENT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*")
+# The maximum number of folders in the name of an object: packs/ab/….pack
+_MAX_FOLDER_DEPTH = 2
+_NOFOLLOW_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+# Errors that concern one object; after any other, the whole repository counts as unusable.
+_DAMAGE_BY_ERRNO = {
+    errno.ELOOP: "it is a symbolic link, or lies behind one",
+    errno.ENXIO: "it is not a regular file",
+    errno.EACCES: "this user may not read it",
+    errno.EIO: "the disk cannot read it",
+}
+# Entries that exist in a new file system.
+_IGNORED_ENTRIES = frozenset(("lost+found",))
+# A little more than the size of a manifest. With less free space, a backup fails before any node is drained.
+PROBE_BYTES = 1 << 20
+_AT_FDCWD = -100
+_RENAME_NOREPLACE = 1
+
+
+class DirectoryStore:
+    """The storage in one directory. Many processes and threads may write to it at the same time.
+
+    `has_waiting_clients` returns whether clients may be waiting for the same disk. If not, large objects are written
+    faster.
+    """
+
+    def __init__(self, root: Path, has_waiting_clients: Callable[[], bool] = lambda: True) -> None:
+        self.root = root
+        self._has_waiting_clients = has_waiting_clients
+        self._synced_directories: set[Path] = set()
+        self._temp_files: set[Path] = set()
+        self._lock = threading.Lock()
+
+    @property
+    def location(self) -> str:
+        """The path of the directory."""
+        return str(self.root)
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name."""
+        return name
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Write an object durably. Return False if the name is taken. Readers never see a part of an object."""
+        return self._write_object(name, data, _move_if_absent)
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Write an object durably in the place of a damaged one."""
+        self._write_object(name, data, _move_replacing)
+
+    def _write_object(self, name: str, data: bytes, move: Callable[[Path, Path], bool]) -> bool:
+        path = self.root / name
+        temp_path = path.parent / f".{path.name}.{os.getpid()}-{os.urandom(4).hex()}{_TEMP_SUFFIX}"
+        try:
+            self._make_directory(path.parent)
+            with self._lock:
+                self._temp_files.add(temp_path)
+            try:
+                _write_durably(temp_path, data, 0o600 | self._read_group_mode() & 0o060, self._has_waiting_clients)
+                hit_failpoint(f"repository.{name.partition('/')[0]}.written")
+                created = move(temp_path, path)
+                hit_failpoint(f"repository.{name.partition('/')[0]}.named")
+            finally:
+                temp_path.unlink(missing_ok=True)
+                with self._lock:
+                    self._temp_files.discard(temp_path)
+            # Sync the directory even if another writer was first: its object counts only once its name is on disk.
+            fsync(path.parent)
+        except OSError as error:
+            raise self._translate_os_error(error, f"writing {name}") from error
+        return created
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes."""
+        with self._open_object(name) as (descriptor, size):
+            if size > limit:
+                raise self._build_damage_error(name, f"it is {size} bytes long, more than {limit}")
+            return _read_range(descriptor, 0, size)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object. It is shorter if the object ends earlier."""
+        with self._open_object(name) as (descriptor, size):
+            return _read_range(descriptor, offset, min(length, size))
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes."""
+        with self._translate_read_errors(name):
+            *folders, file_name = self._split_name(name)
+            with self._open_nofollow(folders) as descriptor:
+                return os.stat(file_name, dir_fd=descriptor, follow_symlinks=False).st_size
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order, including damaged ones."""
+        with self._translate_read_errors(prefix):
+            for count, (name, file_stat) in enumerate(self._walk_files(prefix)):
+                if count == MAX_LISTED_OBJECTS:
+                    detail = f"{prefix} contains more than {MAX_LISTED_OBJECTS} files"
+                    raise RepositoryUnusable(repository=self.location, detail=detail)
+                if is_object_name(name):
+                    yield ObjectInfo(name, file_stat.st_size, file_stat.st_mtime_ns // 1_000_000)
+
+    def _walk_files(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the names and states of all files below a folder."""
+        with (
+            contextlib.suppress(FileNotFoundError),
+            self._open_nofollow(self._split_name(folder)) as descriptor,
+            os.scandir(descriptor) as entries,
+        ):
+            for entry in entries:
+                name = f"{folder}/{entry.name}".lstrip("/")
+                if not entry.is_dir(follow_symlinks=False):
+                    # The file may have been removed since it was listed.
+                    with contextlib.suppress(FileNotFoundError):
+                        yield name, entry.stat(follow_symlinks=False)
+                elif name.count("/") < _MAX_FOLDER_DEPTH and _NAME_COMPONENT.fullmatch(entry.name):
+                    yield from self._walk_files(name)
+
+    def delete(self, name: str) -> None:
+        """Remove an object durably. It is no error if it does not exist."""
+        *folders, file_name = self._split_name(name)
+        try:
+            with contextlib.suppress(FileNotFoundError), self._open_nofollow(folders) as descriptor:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(file_name, dir_fd=descriptor)
+                # Sync the directory even if the object was gone: the process that removed it may have died before this.
+                os.fsync(descriptor)
+            hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
+        except OSError as error:
+            raise self._translate_os_error(error, f"removing {name}") from error
+
+    def check_empty(self) -> None:
+        """Check that the directory is empty or missing. Raises RepositoryUnusable otherwise."""
+        try:
+            names = {entry.name for entry in self.root.iterdir() if not entry.name.startswith(".")}
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise self._translate_os_error(error, "reading it") from error
+        # Another process may be creating the repository at this moment. It writes the format file first.
+        if names - _IGNORED_ENTRIES - {FORMAT, KEYS} and not (self.root / FORMAT).exists():
+            raise RepositoryUnusable(repository=self.location, detail=f"it holds other files {NOT_A_REPOSITORY_HINT}")
+
+    def check_writable(self) -> None:
+        """Write a file of PROBE_BYTES and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
+        # The name matches the other temporary files, so that a leftover is removed with them.
+        try:
+            with tempfile.NamedTemporaryFile(dir=self.root, prefix=".probe-", suffix=_TEMP_SUFFIX) as file:
+                file.write(b"\0" * PROBE_BYTES)
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError as error:
+            raise self._translate_os_error(error, "a trial write failed") from error
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Remove the temporary files of dead writers. Files younger than a day stay."""
+        with self._translate_read_errors("parts"):
+            for name, file_stat in self._walk_files(""):
+                file_name = name.rpartition("/")[2]
+                if (
+                    file_name.startswith(".")
+                    and file_name.endswith(_TEMP_SUFFIX)
+                    and file_stat.st_mtime < now_s - TEMP_FILE_GRACE_S
+                ):
+                    (self.root / name).unlink(missing_ok=True)
+
+    @contextlib.contextmanager
+    def _open_object(self, name: str) -> Iterator[tuple[int, int]]:
+        """Open an object, and yield its descriptor and its length."""
+        with self._translate_read_errors(name), self._open_nofollow(self._split_name(name)) as descriptor:
+            file_stat = os.fstat(descriptor)
+            if not stat.S_ISREG(file_stat.st_mode):
+                raise self._build_damage_error(name, "it is not a regular file")
+            yield descriptor, file_stat.st_size
+
+    def _split_name(self, name: str) -> list[str]:
+        parts = name.split("/") if name else []
+        if not all(map(_NAME_COMPONENT.fullmatch, parts)):
+            raise self._build_damage_error(name, "this is not the name of an object")
+        return parts
+
+    @contextlib.contextmanager
+    def _open_nofollow(self, components: list[str]) -> Iterator[int]:
+        """Open a file or a folder for reading, given the parts of its name.
+
+        The contents of a repository are not trusted: a FIFO must not block, and no symbolic link may lead out of the
+        repository. So each part of the name is opened separately.
+        """
+        try:
+            descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            raise
+        except OSError as error:
+            raise self._translate_os_error(error, "opening it") from error
+        try:
+            for component in components:
+                parent_descriptor, descriptor = descriptor, os.open(component, _NOFOLLOW_FLAGS, dir_fd=descriptor)
+                os.close(parent_descriptor)
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    def abort_writes(self) -> None:
+        """Remove the temporary files that this process is writing."""
+        with self._lock:
+            for temp_path in self._temp_files:
+                with contextlib.suppress(OSError):
+                    temp_path.unlink(missing_ok=True)
+
+    def _make_directory(self, directory: Path) -> None:
+        if directory in self._synced_directories:
+            return
+        if directory == self.root:
+            _make_directories_durably(directory)
+        else:
+            self._make_directory(directory.parent)
+            with contextlib.suppress(FileExistsError):
+                directory.mkdir(mode=0o700)
+                directory.chmod(0o700 | self._read_group_mode())
+            if directory.is_symlink():
+                raise OSError(errno.ELOOP, f"{directory} is a symbolic link")
+            # Another process may have created the directory, and may not have synced its name yet.
+            fsync(directory.parent)
+        self._synced_directories.add(directory)
+
+    def _read_group_mode(self) -> int:
+        """Return the rights that the directory of the repository gives to its group. All its contents get them, too."""
+        return stat.S_IMODE(self.root.stat().st_mode) & 0o2070
+
+    @contextlib.contextmanager
+    def _translate_read_errors(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except FileNotFoundError:
+            raise
+        except OSError as error:
+            if error.errno in _DAMAGE_BY_ERRNO:
+                raise self._build_damage_error(name, _DAMAGE_BY_ERRNO[error.errno]) from error
+            raise self._translate_os_error(error, f"reading {name}") from error
+
+    def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
+        return DamagedObject(object=name, repository=self.location, detail=detail)
+
+    def _translate_os_error(self, error: OSError, operation: str) -> QuiesceError:
+        detail = f"{operation}: {error.strerror or error}"
+        if error.errno in _DISK_FULL_ERRNOS:
+            return RepositoryFull(repository=self.location, detail=detail)
+        return RepositoryUnusable(repository=self.location, detail=detail)
+
+
+def _read_range(descriptor: int, offset: int, length: int) -> bytes:
+    chunks = []
+    while length and (chunk := os.pread(descriptor, length, offset)):
+        chunks.append(chunk)
+        offset, length = offset + len(chunk), length - len(chunk)
+    return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+
+
+def _write_durably(path: Path, data: bytes, mode: int, has_waiting_clients: Callable[[], bool]) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        os.fchmod(descriptor, mode)
+        view = memoryview(data)
+        while view:
+            started_s = time.perf_counter()
+            view = view[os.write(descriptor, view[:_SYNC_CHUNK_BYTES]) :]
+            os.fsync(descriptor)
+            if view and has_waiting_clients():
+                time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))
+        if sys.platform == "linux":
+            # This machine may serve clients, and needs its page cache for them.
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    finally:
+        os.close(descriptor)
+
+
+def _move_if_absent(temp_path: Path, path: Path) -> bool:
+    """Rename `temp_path` to `path` unless `path` exists. rename(2) alone would overwrite it."""
+    try:
+        os.link(temp_path, path)
+    except FileExistsError:
+        return False
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINK_ERRNOS:
+            raise
+        return _rename_if_absent(temp_path, path)
+    return True
+
+
+def _move_replacing(temp_path: Path, path: Path) -> bool:
+    temp_path.replace(path)
+    return True
+
+
+def _rename_if_absent(temp_path: Path, path: Path) -> bool:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.renameat2(_AT_FDCWD, os.fsencode(temp_path), _AT_FDCWD, os.fsencode(path), _RENAME_NOREPLACE) == 0:
+        return True
+    code = ctypes.get_errno()
+    if code == errno.EEXIST:
+        return False
+    raise OSError(code, f"{os.strerror(code)} (neither hard links nor renames that do not overwrite)")
+
+
+def _make_directories_durably(directory: Path) -> None:
+    if directory.is_dir():
+        return
+    _make_directories_durably(directory.parent)
+    directory.mkdir(mode=0o700, exist_ok=True)
+    fsync(directory.parent)
+
+
+def is_object_name(name: str) -> bool:
+    """Return whether `name` can be the name of an object."""
+    return all(map(_NAME_COMPONENT.fullmatch, name.split("/")))
+
+
+FORMAT = "format.json"
+# Only in encrypted repositories. Written before the format file.
+KEYS = "keys"
+SNAPSHOTS = "snapshots"
+PACKS = "packs"
+TABLES = "tables"
+# Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
+DRILLS = "verified"
+# Notes by which the processes that use a repository coordinate their work.
+PINS = "pins"
+WRITERS = "writers"
+CLAIMS = "claims"
+DELETE_INTENTS = "removals"
+TOMBSTONES = "deletions"
+GARBAGE = "garbage"
+SWEEPS = "sweeps"
+# How far the checks of the repository have read, and the damaged packs that they have found.
+CHECKS = "checks"
+DAMAGED = "damaged"
+_MANIFEST_SUFFIX = ".manifest"
+_PACK_SUFFIX = ".pack"
+_TABLE_SUFFIX = ".table"
+_DRILL_SUFFIX = ".drill"
+
+
+def format_pack_name(digest: str) -> str:
+    """Return the name of a pack."""
+    return f"{PACKS}/{digest[:2]}/{digest}{_PACK_SUFFIX}"
+
+
+def format_table_name(digest: str) -> str:
+    """Return the name of a page table."""
+    return f"{TABLES}/{digest[:2]}/{digest}{_TABLE_SUFFIX}"
+
+
+def format_manifest_name(snapshot_id: str) -> str:
+    """Return the name of a snapshot's manifest."""
+    return f"{SNAPSHOTS}/{snapshot_id}{_MANIFEST_SUFFIX}"
+
+
+def parse_manifest_name(name: str) -> str | None:
+    """Return the snapshot id in the name of a manifest, None for any other name."""
+    file_name = name.removeprefix(f"{SNAPSHOTS}/")
+    if not file_name.endswith(_MANIFEST_SUFFIX) or "/" in file_name:
+        return None
+    return file_name.removesuffix(_MANIFEST_SUFFIX)
+
+
+def parse_pack_name(name: str) -> str | None:
+    """Return the digest in the name of a pack, None for any other name."""
+    digest = name.rpartition("/")[2].removesuffix(_PACK_SUFFIX)
+    return digest if name == format_pack_name(digest) else None
+
+
+def format_drill_name(snapshot_id: str, end_timestamp: str, drill_id: str) -> str:
+    """Return the name of a drill record. It begins with `end_timestamp`, so the names of a snapshot's records sort by time."""
+    return f"{DRILLS}/{snapshot_id}/{end_timestamp}-{drill_id}{_DRILL_SUFFIX}"
+
+
+def parse_drill_snapshot_id(name: str) -> str | None:
+    """Return the snapshot id in the name of a drill's record, None for any other name."""
+    parts = name.split("/")
+    return parts[1] if len(parts) == 3 and parts[0] == DRILLS and name.endswith(_DRILL_SUFFIX) else None
+
+
+def parse_content_digest(name: str) -> str | None:
+    """Return the digest in the name of a pack or of a page table, None for any other name."""
+    digest = name.rpartition("/")[2].partition(".")[0]
+    return digest if name in (format_pack_name(digest), format_table_name(digest)) else None

@@ -1,0 +1,297 @@
+"""Uses the versions of objects that some buckets keep: locks them against deletion, and reads a repository as it was.
+
+In a bucket with object lock, a deletion only hides an object, and a new object with the same name hides the old one.
+A locked version cannot be removed before its lock ends, not even by an administrator. These requests use another
+library, because obstore supports neither locks nor lists of versions.
+
+A repository with `lock_days` locks the objects that a snapshot needs before it publishes the manifest, and then the
+manifest. Snapshots share packs. So a later snapshot extends the locks of the packs that it shares.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import ssl
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import botocore.session
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+
+from quiesce.errors import DamagedObject, RepositoryUnusable, SnapshotNotLocked, UnknownSnapshot
+from quiesce.text import DAY_MS, format_time
+from quiesce_core.base.paths import Bucket
+from quiesce_core.repository import storage
+from quiesce_core.repository.bucket import REMEDIES, BucketStore, read_file_credentials
+from quiesce_core.repository.repository import ObjectLockSettings, Repository, list_snapshot_objects
+from quiesce_core.repository.storage import MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
+from quiesce_core.snapshot.manifest import Manifest
+
+if TYPE_CHECKING:
+    from obstore import GetOptions, GetResult
+
+_THREADS = 8
+_CONFIG = Config(
+    connect_timeout=5, read_timeout=30, max_pool_connections=_THREADS, retries={"mode": "standard", "max_attempts": 8}
+)
+_REMEDIES = {
+    **REMEDIES,
+    "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
+    "AccessDenied": "the credentials lack a right for the versions or the locks of objects",
+}
+
+
+@functools.lru_cache(maxsize=16)
+def _connect(endpoint: str, region: str, credentials: tuple[tuple[str, str], ...]) -> Any:
+    """Return a client. Without credentials, the library searches the same places for them as obstore."""
+    region = region or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
+    keys = {f"aws_{key}": value for key, value in credentials}
+    # The library has its own list of authorities. obstore trusts those of the machine, or in the file of SSL_CERT_FILE.
+    ca_file = ssl.get_default_verify_paths().cafile
+    return botocore.session.get_session().create_client(
+        "s3", region_name=region, endpoint_url=endpoint or None, config=_CONFIG, verify=ca_file, **keys
+    )
+
+
+class BucketVersions:
+    """The versions of the objects below the prefix of a bucket."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self._bucket = bucket
+        self._client = _connect(bucket.endpoint, bucket.region, read_file_credentials())
+
+    def check_lockable(self) -> None:
+        """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
+        self._call_s3("get_object_lock_configuration")
+
+    def lock(self, names: Iterable[str], until_ms: int) -> None:
+        """Lock the newest versions of objects until a time in Unix milliseconds. A lock never becomes shorter.
+
+        Raises:
+            RepositoryUnusable: an object could not be locked.
+        """
+        # Not even the owner of the bucket can end a lock in this mode.
+        retention = {"Mode": "COMPLIANCE", "RetainUntilDate": datetime.fromtimestamp(until_ms / 1000, UTC)}
+
+        def put_retention(name: str) -> None:
+            try:
+                self._call_s3("put_object_retention", name, Retention=retention)
+            except RepositoryUnusable:
+                # Servers refuse to shorten a lock.
+                if self._read_lock_end_ms(name) < until_ms:
+                    raise
+
+        with ThreadPoolExecutor(_THREADS, thread_name_prefix="locks") as pool:
+            list(pool.map(put_retention, names))
+
+    def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
+        """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""
+        with ThreadPoolExecutor(_THREADS, thread_name_prefix="locks") as pool:
+            yield from zip(names, pool.map(self._read_lock_end_ms, names), strict=True)
+
+    def _read_lock_end_ms(self, name: str) -> int:
+        try:
+            response = self._call_s3("get_object_retention", name)
+        except RepositoryUnusable as error:
+            if _get_error_code(error.__cause__) == "NoSuchObjectLockConfiguration":
+                return 0
+            raise
+        return int(response["Retention"]["RetainUntilDate"].timestamp() * 1000)
+
+    def list_objects_as_of(self, folder: str, as_of: datetime) -> dict[str, ObjectInfo]:
+        """Return the objects in a folder as they were at a time, by name. `version` is the id to read an object."""
+        key_prefix = f"{self._bucket.prefix}/" if self._bucket.prefix else ""
+        newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
+        for page in self._iter_version_pages(key_prefix + folder):
+            # Of two versions with the same time, the first one in the list is newer.
+            for version in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
+                name, modified = version["Key"].removeprefix(key_prefix), version["LastModified"]
+                is_in_folder = name == folder or name.startswith(f"{folder}/")
+                if (
+                    not is_in_folder
+                    or not is_object_name(name)
+                    or modified > as_of
+                    or (name in newest_versions and modified <= newest_versions[name][0])
+                ):
+                    continue
+                # A marker says that the object was deleted.
+                info = (
+                    ObjectInfo(name, version["Size"], int(modified.timestamp() * 1000), version["VersionId"])
+                    if "Size" in version
+                    else None
+                )
+                newest_versions[name] = modified, info
+                if len(newest_versions) > MAX_LISTED_OBJECTS:
+                    detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
+                    raise RepositoryUnusable(repository=str(self._bucket), detail=detail)
+        return {name: info for name, (_, info) in newest_versions.items() if info is not None}
+
+    def _iter_version_pages(self, prefix: str) -> Iterator[dict[str, Any]]:
+        continuation: dict[str, str] = {}
+        while True:
+            page = self._call_s3("list_object_versions", Prefix=prefix, **continuation)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            continuation = {"KeyMarker": page["NextKeyMarker"], "VersionIdMarker": page["NextVersionIdMarker"]}
+
+    def _call_s3(self, method: str, name: str = "", **arguments: Any) -> Any:
+        if name:
+            arguments["Key"] = f"{self._bucket.prefix}/{name}".lstrip("/")
+        try:
+            return getattr(self._client, method)(Bucket=self._bucket.name, **arguments)
+        except (ClientError, BotoCoreError) as error:
+            detail = f"{_REMEDIES.get(_get_error_code(error), error)} ({f'{method} {name}'.strip()})"
+            raise RepositoryUnusable(repository=str(self._bucket), detail=detail) from error
+
+
+def _get_error_code(error: BaseException | None) -> str:
+    return str(error.response["Error"]["Code"]) if isinstance(error, ClientError) else ""
+
+
+class AsOfStore(BucketStore):
+    """The storage below a prefix of a bucket as it was at the time in the address. It cannot be changed."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        super().__init__(bucket)
+        self._versions = BucketVersions(bucket)
+        self._as_of = datetime.fromisoformat(bucket.as_of)
+        self._folders: dict[str, dict[str, ObjectInfo]] = {}
+
+    def _get_object_info(self, name: str) -> ObjectInfo:
+        try:
+            return self._list_folder(name.partition("/")[0])[name]
+        except KeyError:
+            raise FileNotFoundError(name) from None
+
+    def _list_folder(self, folder: str) -> dict[str, ObjectInfo]:
+        if folder not in self._folders:
+            self._folders[folder] = self._versions.list_objects_as_of(folder, self._as_of)
+        return self._folders[folder]
+
+    def _get_object(self, name: str, options: GetOptions) -> GetResult:
+        return super()._get_object(name, {**options, "version": self._get_object_info(name).version})
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object in bytes."""
+        return self._get_object_info(name).size
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/` in any order."""
+        folder = self._list_folder(prefix.partition("/")[0])
+        return (info for name, info in folder.items() if name.startswith(f"{prefix}/"))
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def replace(self, name: str, data: bytes) -> None:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def delete(self, name: str) -> None:  # noqa: ARG002
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def check_empty(self) -> None:
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def check_writable(self) -> None:
+        """Raise RepositoryUnusable."""
+        raise self._build_read_only_error()
+
+    def _build_read_only_error(self) -> RepositoryUnusable:
+        return RepositoryUnusable(repository=self.location, detail="the past cannot be changed")
+
+
+def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
+    """Return until when the objects of a snapshot are locked: for `days`, and up to a quarter longer.
+
+    The result is a multiple of this quarter. So the locks of successive snapshots mostly end at the same time, and only
+    the first of them has to extend the lock of an object that they share.
+    """
+    quarter = days * DAY_MS // 4
+    return -(-(snapshot_ms + days * DAY_MS) // quarter) * quarter
+
+
+def lock_snapshot_objects(repository: Repository, locking: ObjectLockSettings, manifest: Manifest, now_ms: int) -> None:
+    """Lock all objects that a snapshot needs, except for its manifest.
+
+    Raises:
+        RepositoryUnusable: an object could not be locked.
+    """
+    until_ms = compute_lock_end_ms(max(now_ms, manifest.ended_ms), locking.days)
+    names = {*list_snapshot_objects(manifest), *_list_format_and_key_objects(repository)} - _find_packs_locked_by_base(
+        repository, locking, manifest, until_ms
+    )
+    BucketVersions(locking.bucket).lock(map(repository.objects.to_stored_name, sorted(names)), until_ms)
+
+
+def lock_object(locking: ObjectLockSettings, stored_name: str, now_ms: int) -> None:
+    """Lock one object, given its name in the bucket. Raises RepositoryUnusable if that fails."""
+    BucketVersions(locking.bucket).lock([stored_name], compute_lock_end_ms(now_ms, locking.days))
+
+
+def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[int, int], None]) -> int:
+    """Read the locks of all objects of a snapshot, and return when the first of them ends, in Unix milliseconds.
+
+    `progress` gets the number of objects done, and their total.
+
+    Raises:
+        SnapshotNotLocked: an object is not locked for as long as the repository promises.
+        RepositoryUnusable: the repository has no locks, or they cannot be read.
+    """
+    locking = repository.locking
+    if locking is None or locking.bucket.as_of:
+        detail = "it was created without --lock-days" if locking is None else "only the present locks can be read"
+        raise RepositoryUnusable(repository=repository.location, detail=detail)
+    promised_ms = manifest.ended_ms + locking.days * DAY_MS
+    names = [
+        storage.format_manifest_name(manifest.snapshot_id),
+        *_list_format_and_key_objects(repository),
+        *list_snapshot_objects(manifest),
+    ]
+    ends_ms: list[int] = []
+    stored_names = [repository.objects.to_stored_name(name) for name in names]
+    # After an error, this stops the remaining requests.
+    with closing(BucketVersions(locking.bucket).iter_lock_ends(stored_names)) as lock_ends:
+        for name, until_ms in lock_ends:
+            if until_ms < promised_ms:
+                raise SnapshotNotLocked(
+                    snapshot_id=manifest.snapshot_id,
+                    repository=repository.location,
+                    object=name,
+                    until=format_time(until_ms) if until_ms else "now",
+                    promised=format_time(promised_ms),
+                )
+            ends_ms.append(until_ms)
+            progress(len(ends_ms), len(names))
+    return min(ends_ms)
+
+
+def _list_format_and_key_objects(repository: Repository) -> Iterable[str]:
+    """Return the objects without which no snapshot can be read: the format file, and the keys."""
+    keys = (info.name for info in repository.objects.list_objects(storage.KEYS))
+    return [storage.FORMAT, *(name for name in keys if name.endswith(".json"))]
+
+
+def _find_packs_locked_by_base(
+    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, until_ms: int
+) -> set[str]:
+    """Return the packs that the base of a snapshot has already locked until this time, or longer."""
+    try:
+        base = repository.read_manifest(manifest.base or "")
+    except (UnknownSnapshot, DamagedObject):
+        return set()
+    if compute_lock_end_ms(base.ended_ms, locking.days) < until_ms:
+        return set()
+    # A pack that was uploaded later replaces a damaged one, and is not locked yet.
+    stored_packs = repository.list_packs()
+    packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
+    return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}

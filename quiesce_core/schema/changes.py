@@ -1,0 +1,605 @@
+"""Applies a list of changes to the definition of a database, all or none. Pure.
+
+The nodes use it for AlterSchema. An import uses it to find the changes that the nodes would refuse, before it writes
+anything.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
+from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
+from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
+from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
+from quiesce.unicode import is_printable, strip_spaces, to_lower_case, to_upper_case
+from quiesce.v1.database_pb2 import (
+    AddRecordCluster,
+    AlterClass,
+    AlterProperty,
+    AlterRecordCluster,
+    ClassDefinition,
+    CreateProperty,
+    Database,
+    DatabaseState,
+    DropProperty,
+    IndexDefinition,
+    PreserveSection,
+    PropertyDefinition,
+    RecordCluster,
+    ReserveIds,
+    SchemaChange,
+)
+from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
+
+# The parts of a property that determine the keys of an index.
+_KEY_ATTRIBUTES = ("type", "linked_type", "collate")
+# Maximum number of direct and indirect super-classes. A write into a class reads all of them.
+MAX_SUPER_CLASSES = 200
+_MAINTAINED_INDEX_TYPES = ("UNIQUE", "NOTUNIQUE", "DICTIONARY")
+_NAME_BYTES = 512
+_DATABASE_NAME = re.compile(r"[A-Za-z0-9$_-]{1,128}")
+
+
+def measure_definition_bytes(database: Database) -> int:
+    """Return the size of a definition in bytes: its message, and the automata of its regular expressions.
+
+    An automaton also takes up to 4 ms to build.
+    """
+    patterns = sum(declared.HasField("regexp") for owner in database.classes for declared in owner.properties)
+    return database.ByteSize() + patterns * PATTERN_BYTES
+
+
+def check_definition_size(database: Database) -> None:
+    """Check that a definition fits into one message. Raises DefinitionTooLarge."""
+    size = measure_definition_bytes(database)
+    if size > DEFINITION_BYTES:
+        raise DefinitionTooLarge(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
+
+
+def change_schema(
+    database: Database, changes: Iterable[SchemaChange], *, next_cluster: int, next_index: int
+) -> SchemaResult:
+    """Apply changes in order. `next_cluster` and `next_index` are the lowest ids that were never used.
+
+    Raises:
+        InvalidSchemaChange, UnknownClass: one of the changes is not possible. None is applied.
+    """
+    message = Database()
+    message.CopyFrom(database)
+    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index))
+    for change in changes:
+        editor.apply(change)
+    editor.check_super_classes()
+    editor.sort_definitions()
+    return editor.result
+
+
+def check_database_name(name: str) -> None:
+    """Raise InvalidDatabaseName if no database can have this name."""
+    if _DATABASE_NAME.fullmatch(name) is None:
+        raise InvalidDatabaseName(database=name)
+
+
+def build_new_database(name: str, database_id: int, *, importing: bool) -> SchemaResult:
+    """Return a new database with OrientDB's own clusters and the classes V and E. For an import it is empty.
+
+    Raises:
+        InvalidDatabaseName: the name is not valid.
+    """
+    check_database_name(name)
+    message = Database(name=name, id=database_id)
+    message.state = DatabaseState.DATABASE_STATE_IMPORTING if importing else DatabaseState.DATABASE_STATE_ONLINE
+    editor = _SchemaEditor(SchemaResult(message, 0, 1))
+    if not importing:
+        for cluster_id, cluster in enumerate(("internal", "index", "manindex", "default", "v", "e")):
+            editor.create_cluster(RecordCluster(id=cluster_id, name=cluster))
+        for cluster_id, class_name in ((4, "V"), (5, "E")):
+            editor.create_class(ClassDefinition(name=class_name, cluster_ids=[cluster_id]))
+    editor.sort_definitions()
+    return editor.result
+
+
+@dataclass(slots=True)
+class SchemaResult:
+    """The changed definition, and the changes of the data that it requires."""
+
+    message: Database
+    next_cluster: int
+    next_index: int
+    dropped_clusters: list[int] = field(default_factory=list)
+    created_clusters: list[int] = field(default_factory=list)
+    dropped_indexes: list[int] = field(default_factory=list)
+    created_indexes: list[int] = field(default_factory=list)
+    # The lowest position for new records, by record cluster id.
+    reserved: dict[int, int] = field(default_factory=dict)
+
+
+class _SchemaEditor:
+    def __init__(self, result: SchemaResult) -> None:
+        self.result = result
+        self.message = result.message
+        self.clusters = {to_lower_case(cluster.name): cluster.id for cluster in self.message.clusters}
+        self.cluster_ids = set(self.clusters.values())
+        self.indexes = {index.name for index in self.message.indexes}
+        # Record clusters that an import is filling.
+        self.importing_clusters = {cluster.id for cluster in self.message.clusters if cluster.importing}
+        # Property names by class name, only for classes that have got a property here.
+        self.properties: dict[str, set[str]] = {}
+        # Class names by record cluster id.
+        self.owners = {number: owner.name for owner in self.message.classes for number in owner.cluster_ids}
+        self.classes = {to_lower_case(definition.name): definition for definition in self.message.classes}
+        # The definitions come from an export. Some may have features that this store keeps but does not support.
+        self.importing = self.message.state == DatabaseState.DATABASE_STATE_IMPORTING
+
+    def build_error(self, detail: str) -> InvalidSchemaChange:
+        return InvalidSchemaChange(database=self.message.name, detail=detail)
+
+    def apply(self, change: SchemaChange) -> None:
+        kind = change.WhichOneof("change")
+        if kind is None:
+            raise self.build_error("a change is empty, or comes from a newer version of Quiesce")
+        getattr(self, kind)(getattr(change, kind))
+
+    # --- record clusters
+
+    def create_cluster(self, cluster: RecordCluster) -> None:
+        name = self._validate_name("cluster", cluster.name)
+        if to_lower_case(name) in self.clusters:
+            raise self.build_error(f"record cluster `{name}` already exists")
+        # Id 0 is valid only for the cluster `internal`. For any other name, 0 means that no id was given.
+        has_id = cluster.id > 0 or to_lower_case(name) == "internal"
+        # An import into an existing database must not reuse an id: old links would lead to the new records.
+        is_id_used = cluster.importing and cluster.id < self.result.next_cluster
+        cluster_id = cluster.id if has_id and not is_id_used else self._find_free_cluster_id()
+        if cluster_id > MAX_CLUSTER_ID:
+            raise self.build_error(f"record cluster id {cluster_id} is over the limit of {MAX_CLUSTER_ID}")
+        if cluster_id in self.cluster_ids:
+            raise self.build_error(f"there is already a record cluster with id {cluster_id}")
+        self.message.clusters.add(id=cluster_id, name=name, importing=cluster.importing)
+        if cluster.importing:
+            self.importing_clusters.add(cluster_id)
+        self.clusters[to_lower_case(name)] = cluster_id
+        self.cluster_ids.add(cluster_id)
+        self.result.created_clusters.append(cluster_id)
+        self.result.next_cluster = max(self.result.next_cluster, cluster_id + 1)
+
+    def _find_free_cluster_id(self) -> int:
+        if self.result.next_cluster <= MAX_CLUSTER_ID:
+            return self.result.next_cluster
+        for cluster_id in range(1, MAX_CLUSTER_ID + 1):
+            if cluster_id not in self.cluster_ids:
+                return cluster_id
+        raise self.build_error(f"it already has {MAX_CLUSTER_ID + 1} record clusters, the maximum")
+
+    def _get_cluster(self, name: str) -> RecordCluster:
+        record_cluster = next(
+            (cluster for cluster in self.message.clusters if to_lower_case(cluster.name) == to_lower_case(name)), None
+        )
+        if record_cluster is None:
+            raise self.build_error(f"there is no record cluster `{name}`")
+        return record_cluster
+
+    def publish_cluster(self, name: str) -> None:
+        self._get_cluster(name).importing = False
+        self.importing_clusters.discard(self._get_cluster(name).id)
+        self.importing = True
+
+    def discard_cluster(self, name: str) -> None:
+        if not self._get_cluster(name).importing:
+            raise self.build_error(f"record cluster `{name}` is in use and was not left by an import")
+        self._remove_cluster(self._get_cluster(name).id)
+
+    def add_cluster(self, change: AddRecordCluster) -> None:
+        definition = self._get_class(change.class_name)
+        if definition.abstract:
+            raise self.build_error(f"class `{definition.name}` is abstract and cannot have record clusters")
+        cluster_id = self._get_cluster(change.cluster).id
+        self._check_cluster_unowned(definition.name, cluster_id)
+        definition.cluster_ids.append(cluster_id)
+        self.owners[cluster_id] = definition.name
+
+    def reserve_ids(self, change: ReserveIds) -> None:
+        if change.cluster > MAX_CLUSTER_ID:
+            raise self.build_error(f"record cluster id {change.cluster} is over the limit of {MAX_CLUSTER_ID}")
+        if change.next_position > MAX_CHOSEN_POSITION + 1:
+            raise self.build_error(
+                f"position {change.next_position} of cluster {change.cluster} cannot be reserved: "
+                f"the limit is {MAX_CHOSEN_POSITION + 1}"
+            )
+        if change.cluster in self.cluster_ids:
+            self.result.reserved[change.cluster] = max(
+                self.result.reserved.get(change.cluster, 0), change.next_position
+            )
+        self.result.next_cluster = max(self.result.next_cluster, change.cluster + 1)
+
+    def drop_cluster(self, name: str) -> None:
+        cluster_id = self._get_cluster(name).id
+        for definition in self.message.classes:
+            if cluster_id in definition.cluster_ids:
+                if len(definition.cluster_ids) == 1:
+                    raise self.build_error(
+                        f"record cluster `{name}` is the only one of class `{definition.name}`; drop the class"
+                    )
+                definition.cluster_ids.remove(cluster_id)
+                if definition.default_cluster_id == cluster_id:
+                    definition.default_cluster_id = definition.cluster_ids[0]
+        self._remove_cluster(cluster_id)
+
+    def _remove_cluster(self, cluster_id: int) -> None:
+        position = next(i for i, cluster in enumerate(self.message.clusters) if cluster.id == cluster_id)
+        del self.clusters[to_lower_case(self.message.clusters[position].name)]
+        del self.message.clusters[position]
+        self.cluster_ids.discard(cluster_id)
+        self.importing_clusters.discard(cluster_id)
+        self.owners.pop(cluster_id, None)
+        if cluster_id in self.result.created_clusters:
+            self.result.created_clusters.remove(cluster_id)
+        else:
+            self.result.dropped_clusters.append(cluster_id)
+
+    # --- classes
+
+    def create_class(self, requested: ClassDefinition) -> None:
+        name = self._validate_name("class", requested.name)
+        if to_lower_case(name) in self.classes:
+            raise self.build_error(f"class `{name}` already exists")
+        definition = ClassDefinition()
+        definition.CopyFrom(requested)
+        if definition.abstract:
+            if definition.cluster_ids:
+                raise self.build_error(f"class `{name}` is abstract and cannot have record clusters")
+            definition.ClearField("default_cluster_id")
+        else:
+            if not definition.cluster_ids:
+                definition.cluster_ids.append(self._create_class_cluster(name))
+            self._check_clusters(definition)
+        properties = list(definition.properties)
+        del definition.properties[:]
+        added = self.message.classes.add()
+        added.CopyFrom(definition)
+        for property_definition in properties:
+            self._add_property(added, property_definition)
+        self.classes[to_lower_case(name)] = added
+        self.owners.update(dict.fromkeys(added.cluster_ids, added.name))
+
+    def _create_class_cluster(self, class_name: str) -> int:
+        base = name = to_lower_case(class_name)
+        number = 0
+        while name in self.clusters:
+            number += 1
+            name = f"{base}_{number}"
+        self.create_cluster(RecordCluster(name=name))
+        return self.clusters[name]
+
+    def _check_clusters(self, definition: ClassDefinition) -> None:
+        for cluster_id in definition.cluster_ids:
+            self._check_cluster_unowned(definition.name, cluster_id)
+        if len(set(definition.cluster_ids)) < len(definition.cluster_ids):
+            raise self.build_error(f"class `{definition.name}` lists a record cluster twice")
+        if not definition.HasField("default_cluster_id"):
+            definition.default_cluster_id = definition.cluster_ids[0]
+        elif definition.default_cluster_id not in definition.cluster_ids:
+            raise self.build_error(
+                f"the default cluster {definition.default_cluster_id} does not belong to class `{definition.name}`"
+            )
+
+    def _check_cluster_unowned(self, class_name: str, cluster_id: int) -> None:
+        if cluster_id not in self.cluster_ids:
+            raise self.build_error(f"class `{class_name}` lists record cluster {cluster_id}, which does not exist")
+        if cluster_id in self.owners:
+            raise self.build_error(f"record cluster {cluster_id} already belongs to class `{self.owners[cluster_id]}`")
+        if cluster_id in self.importing_clusters:
+            raise self.build_error(
+                f"record cluster {cluster_id} is being filled by an import; class `{class_name}` cannot use it"
+            )
+
+    def drop_class(self, name: str) -> None:
+        definition = self._get_class(name)
+        subclasses = [
+            c.name
+            for c in self.message.classes
+            if to_lower_case(definition.name) in map(to_lower_case, c.super_classes)
+        ]
+        if subclasses:
+            raise self.build_error(
+                f"class `{definition.name}` has sub-classes: {', '.join(subclasses)}; drop those first"
+            )
+        for index in [index.name for index in self.message.indexes if index.class_name == definition.name]:
+            self.drop_index(index)
+        for cluster_id in list(definition.cluster_ids):
+            self._remove_cluster(cluster_id)
+        self.properties.pop(definition.name, None)
+        self.message.classes.remove(definition)
+        self.classes = {to_lower_case(remaining.name): remaining for remaining in self.message.classes}
+
+    # --- properties
+
+    def create_property(self, change: CreateProperty) -> None:
+        self._add_property(self._get_class(change.class_name), change.property)
+
+    def _add_property(self, definition: ClassDefinition, new_property: PropertyDefinition) -> None:
+        name = self._validate_name("property", new_property.name)
+        if name.startswith("@"):
+            raise self.build_error(f"`{name}` is not a valid property name: names with `@` are reserved for OrientDB")
+        names = self.properties.get(definition.name)
+        if names is None:
+            names = self.properties[definition.name] = {existing.name for existing in definition.properties}
+        if name in names:
+            raise self.build_error(f"class `{definition.name}` already has a property `{name}`")
+        if to_upper_case(new_property.type) not in PROPERTY_TYPES:
+            raise self.build_error(f"property `{name}`: there is no type `{new_property.type}`")
+        # The bounds of an import may have a form that only OrientDB supports. They are kept for exports and not
+        # checked.
+        if not self.importing:
+            problem = find_bound_problem(new_property)
+            if problem:
+                raise self.build_error(f"property `{name}`: {problem}")
+        definition.properties.append(new_property)
+        names.add(name)
+
+    def drop_property(self, change: DropProperty) -> None:
+        definition = self._get_class(change.class_name)
+        position = next((i for i, existing in enumerate(definition.properties) if existing.name == change.name), None)
+        if position is None:
+            raise self.build_error(f"class `{definition.name}` has no property `{change.name}`")
+        index_names = [
+            index.name
+            for index in self.message.indexes
+            if index.class_name == definition.name
+            and any(index_field.name == change.name for index_field in index.fields)
+        ]
+        if index_names:
+            raise self.build_error(
+                f"property `{change.name}` is used by the indexes {', '.join(index_names)}; drop those first"
+            )
+        del definition.properties[position]
+        self.properties.pop(definition.name, None)
+
+    # --- indexes
+
+    def create_index(self, requested: IndexDefinition) -> None:
+        name = self._validate_name("index", requested.name)
+        if name in self.indexes:
+            if not next(existing for existing in self.message.indexes if existing.name == name).build.failure:
+                raise self.build_error(f"index `{name}` already exists")
+            self.drop_index(name)
+        index = IndexDefinition()
+        index.CopyFrom(requested)
+        index.ClearField("build")
+        base = to_upper_case(index.type).removesuffix("_HASH_INDEX")
+        lucene = to_upper_case(index.algorithm) == "LUCENE"
+        index.maintained = (
+            base in _MAINTAINED_INDEX_TYPES and bool(index.class_name) and bool(index.fields) and not lucene
+        )
+        if index.class_name:
+            index.class_name = self._get_class(index.class_name).name
+        if index.maintained:
+            for index_field in index.fields:
+                fill_index_field_defaults(index_field, self._find_property(index.class_name, index_field.name))
+        elif not self.importing:
+            raise self.build_error(
+                f"an index of type `{index.type}` without a class and fields cannot be kept up to date"
+            )
+        index.id = self.result.next_index
+        self.result.next_index += 1
+        self.message.indexes.append(index)
+        self.indexes.add(name)
+        self.result.created_indexes.append(index.id)
+
+    def _find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
+        visited: set[str] = set()
+        queue = [to_lower_case(class_name)]
+        while queue:
+            current = queue.pop(0)
+            definition = self.classes.get(current)
+            if definition is None or current in visited:
+                continue
+            visited.add(current)
+            for declared in definition.properties:
+                if declared.name == name:
+                    return declared
+            queue.extend(map(to_lower_case, definition.super_classes))
+        return None
+
+    def drop_index(self, name: str) -> None:
+        position = next((i for i, index in enumerate(self.message.indexes) if index.name == name), None)
+        if position is None:
+            raise self.build_error(f"there is no index `{name}`")
+        index_id = self.message.indexes[position].id
+        del self.message.indexes[position]
+        self.indexes.discard(name)
+        if index_id in self.result.created_indexes:
+            self.result.created_indexes.remove(index_id)
+        else:
+            self.result.dropped_indexes.append(index_id)
+
+    # --- changes of existing definitions
+
+    def alter_class(self, change: AlterClass) -> None:
+        definition = self._get_class(change.definition.name)
+        altered = build_altered_class(definition, change.definition)
+        if altered.abstract and altered.cluster_ids:
+            raise self.build_error(f"class `{altered.name}` has record clusters and cannot become abstract")
+        # Release the class's own record clusters, so that it can keep them.
+        for cluster_id in definition.cluster_ids:
+            del self.owners[cluster_id]
+        del definition.cluster_ids[:]
+        if not altered.abstract:
+            if not altered.cluster_ids:
+                altered.cluster_ids.append(self._create_class_cluster(altered.name))
+            self._check_clusters(altered)
+        definition.CopyFrom(altered)
+        self.owners.update(dict.fromkeys(definition.cluster_ids, definition.name))
+
+    def alter_property(self, change: AlterProperty) -> None:
+        definition, new_property = self._get_class(change.class_name), change.property
+        problem = find_property_problem(self.message, definition, new_property)
+        if problem:
+            raise self.build_error(problem)
+        next(existing for existing in definition.properties if existing.name == new_property.name).CopyFrom(
+            new_property
+        )
+
+    def alter_cluster(self, change: AlterRecordCluster) -> None:
+        cluster_id = self.clusters.get(to_lower_case(change.name))
+        if cluster_id is None:
+            raise self.build_error(f"there is no record cluster `{change.name}`")
+        name = self._validate_name("cluster", change.new_name)
+        if not ENGINE_CLUSTERS.isdisjoint((to_lower_case(change.name), to_lower_case(name))):
+            # Otherwise exports would miss records from now on, or OrientDB's engine would find records that are not its
+            # own.
+            raise self.build_error(
+                f"record cluster `{change.name}` cannot be renamed to `{name}`: OrientDB's engine uses this name"
+            )
+        if self.clusters.get(to_lower_case(name), cluster_id) != cluster_id:
+            raise self.build_error(f"record cluster `{name}` already exists")
+        del self.clusters[to_lower_case(change.name)]
+        self.clusters[to_lower_case(name)] = cluster_id
+        next(cluster for cluster in self.message.clusters if cluster.id == cluster_id).name = name
+
+    # --- other changes
+
+    def preserve(self, change: PreserveSection) -> None:
+        if change.json:
+            self.message.preserved[change.section] = change.json
+        elif change.section in self.message.preserved:
+            del self.message.preserved[change.section]
+
+    def check_super_classes(self) -> None:
+        """Check the super-classes after the last change: an export may list a class before its super-class."""
+        problem = find_super_class_problem(self.classes)
+        if problem:
+            raise self.build_error(problem)
+
+    def sort_definitions(self) -> None:
+        """Sort the definitions. This happens only once: after each change it would take minutes for a large schema.
+
+        Sorting moves messages, and references to them become invalid. So this is the last step.
+        """
+        self.message.clusters.sort(key=lambda cluster: cluster.id)
+        self.message.classes.sort(key=lambda definition: definition.name)
+        self.message.indexes.sort(key=lambda index: index.name)
+
+    def _get_class(self, name: str) -> ClassDefinition:
+        definition = self.classes.get(to_lower_case(name))
+        if definition is None:
+            raise UnknownClass(class_name=name, database=self.message.name)
+        return definition
+
+    def _validate_name(self, kind: str, name: str) -> str:
+        if not name or len(name.encode()) > _NAME_BYTES or name != strip_spaces(name) or not is_printable(name):
+            raise self.build_error(f"`{name}` is not a valid name for a {kind}")
+        return name
+
+
+def build_altered_class(definition: ClassDefinition, requested: ClassDefinition) -> ClassDefinition:
+    """Return the changed definition of a class. It keeps its name and its properties."""
+    altered = ClassDefinition()
+    altered.CopyFrom(requested)
+    altered.name = definition.name
+    del altered.properties[:]
+    altered.properties.extend(definition.properties)
+    if altered.abstract:
+        altered.ClearField("default_cluster_id")
+    return altered
+
+
+def find_property_problem(database: Database, definition: ClassDefinition, new_property: PropertyDefinition) -> str:
+    """Return why a property cannot be changed as requested, or an empty string."""
+    old_property = next((declared for declared in definition.properties if declared.name == new_property.name), None)
+    if old_property is None:
+        return f"class `{definition.name}` has no property `{new_property.name}`"
+    if to_upper_case(new_property.type) not in PROPERTY_TYPES:
+        return f"property `{new_property.name}`: there is no type `{new_property.type}`"
+    problem = find_bound_problem(new_property, old_property)
+    if problem:
+        return f"property `{new_property.name}`: {problem}"
+    changed = [
+        part
+        for part in _KEY_ATTRIBUTES
+        if _normalize_key_attribute(getattr(old_property, part))
+        != _normalize_key_attribute(getattr(new_property, part))
+    ]
+    class_names = _collect_class_and_subclasses(database, definition.name) if changed else ()
+    index_names = [
+        index.name
+        for index in database.indexes
+        if is_updated_by_writes(index)
+        and to_lower_case(index.class_name) in class_names
+        and any(part.name == new_property.name for part in index.fields)
+    ]
+    if changed and index_names:
+        parts = ", ".join(part.replace("_", " ") for part in changed)
+        return f"the indexes {', '.join(index_names)} go by the {parts} of property `{new_property.name}`; drop those first"
+    return ""
+
+
+def _normalize_key_attribute(value: str) -> str:
+    return to_upper_case(value) or "DEFAULT"
+
+
+def _collect_class_and_subclasses(database: Database, name: str) -> set[str]:
+    """Return the lower-case names of a class and all its sub-classes: their indexes may use its properties."""
+    subclasses: dict[str, list[str]] = {}
+    for definition in database.classes:
+        for parent in definition.super_classes:
+            subclasses.setdefault(to_lower_case(parent), []).append(to_lower_case(definition.name))
+    class_names = {to_lower_case(name)}
+    stack = [to_lower_case(name)]
+    while stack:
+        unvisited = [subclass for subclass in subclasses.get(stack.pop(), ()) if subclass not in class_names]
+        class_names.update(unvisited)
+        stack += unvisited
+    return class_names
+
+
+def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
+    """Return an error in the super-classes, or an empty string.
+
+    Also changes the names of super-classes to the spelling in their own definitions.
+
+    Args:
+        classes: definitions by lower-case name.
+    """
+    for definition in classes.values():
+        for i, parent in enumerate(definition.super_classes):
+            super_class = classes.get(to_lower_case(parent))
+            if super_class is None:
+                return f"class `{definition.name}` names the super-class `{parent}`, which does not exist"
+            definition.super_classes[i] = super_class.name
+    ancestors_by_class: dict[str, set[str]] = {}
+    for name in classes:
+        problem = _find_inheritance_problem(classes, name, ancestors_by_class)
+        if problem:
+            return problem
+    return ""
+
+
+def _find_inheritance_problem(
+    classes: Mapping[str, ClassDefinition], name: str, ancestors_by_class: dict[str, set[str]]
+) -> str:
+    """Return an error in a class or its super-classes. Store the names of all its super-classes in `ancestors_by_class`."""
+    open_classes: set[str] = set()
+    # Use an explicit stack: a chain of super-classes may exceed the recursion limit of the interpreter.
+    stack = [(name, False)]
+    while stack:
+        current, leaving = stack.pop()
+        if current in ancestors_by_class:
+            continue
+        parents = {to_lower_case(parent) for parent in classes[current].super_classes}
+        if leaving:
+            ancestors = parents.union(*(ancestors_by_class[parent] for parent in parents))
+            if len(ancestors) > MAX_SUPER_CLASSES:
+                return f"class `{classes[current].name}` has more than {MAX_SUPER_CLASSES} super-classes"
+            ancestors_by_class[current] = ancestors
+            continue
+        open_classes.add(current)
+        stack.append((current, True))
+        for parent in sorted(parents - ancestors_by_class.keys()):
+            if parent in open_classes:
+                return f"class `{classes[parent].name}` would be its own super-class"
+            stack.append((parent, False))
+    return ""

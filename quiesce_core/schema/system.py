@@ -1,0 +1,35 @@
+"""The database `system`, in which the coordinators store their state. It has one class for each kind of document."""
+
+from __future__ import annotations
+
+from quiesce.v1.database_pb2 import (
+    ClassDefinition,
+    CreateProperty,
+    IndexDefinition,
+    IndexField,
+    PropertyDefinition,
+    SchemaChange,
+)
+
+SYSTEM = "system"
+# The class of the policies, and the property that holds their names. A restore writes these documents, too.
+POLICY, POLICY_KEY = "Policy", "name"
+# The same for what the cluster remembers about its repositories.
+PROTECTION, PROTECTION_KEY = "Protection", "location"
+
+
+def build_document_class_changes(name: str, key: str) -> list[SchemaChange]:
+    """Return the schema changes that create a class with the unique property `key`."""
+    definition = PropertyDefinition(name=key, type="STRING", mandatory=True, not_null=True)
+    unique = IndexDefinition(
+        name=f"{name}.{key}",
+        type="UNIQUE",
+        class_name=name,
+        fields=[IndexField(name=key, key_type="STRING", by=IndexField.BY_VALUE)],
+        maintained=True,
+    )
+    return [
+        SchemaChange(create_class=ClassDefinition(name=name)),
+        SchemaChange(create_property=CreateProperty(class_name=name, property=definition)),
+        SchemaChange(create_index=unique),
+    ]

@@ -1,0 +1,458 @@
+"""Who calls, and what the caller may do: the guard of every server that has certificates.
+
+Each method names the right that it needs in its proto file. A method without one is refused for everybody. Each call
+presents a token. The token of a user is random, and the cluster stores its hash. A daemon signs its own tokens: see
+`signed_tokens.py`.
+
+A server without certificates has no guard, because anyone who can read its traffic could use the tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import hashlib
+import inspect
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, cast
+from urllib.parse import unquote
+
+import grpc.aio
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
+
+from quiesce.audit import AuditTrail
+from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, wrap_errors_after_change
+from quiesce.rpc.tls import AUTHORIZATION, BEARER
+from quiesce.text import clock_ms
+from quiesce.v1.access_pb2 import (
+    RIGHT_AUDIT,
+    RIGHT_BACKUP,
+    RIGHT_CONNECT,
+    RIGHT_COORDINATE,
+    RIGHT_MEMBERS,
+    RIGHT_MONITOR,
+    RIGHT_PROTECTION,
+    RIGHT_PUBLIC,
+    RIGHT_PURGE,
+    RIGHT_READ,
+    RIGHT_RESTORE,
+    RIGHT_RETENTION,
+    RIGHT_SCHEMA,
+    RIGHT_UNSPECIFIED,
+    RIGHT_USERS,
+    RIGHT_WRITE,
+    ROLE_ADMIN,
+    ROLE_AUDITOR,
+    ROLE_BACKUP,
+    ROLE_DEVELOPER,
+    ROLE_MONITOR,
+    ROLE_OPERATOR,
+    ROLE_PURGER,
+    ROLE_READER,
+    ROLE_WRITER,
+    Right,
+    Role,
+    User,
+    right,
+)
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.record_pb2 import CombineRequest
+from quiesce_core.schema.system import SYSTEM
+
+Context = grpc.aio.ServicerContext[Any, Any]
+Rights = frozenset[Right.ValueType]
+
+ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
+ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
+    ROLE_READER: frozenset({RIGHT_READ}),
+    ROLE_WRITER: frozenset({RIGHT_READ, RIGHT_WRITE}),
+    ROLE_DEVELOPER: frozenset({RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA}),
+    ROLE_MONITOR: frozenset({RIGHT_MONITOR}),
+    ROLE_BACKUP: frozenset({RIGHT_MONITOR, RIGHT_BACKUP}),
+    ROLE_OPERATOR: frozenset({RIGHT_MONITOR, RIGHT_BACKUP, RIGHT_RESTORE, RIGHT_RETENTION, RIGHT_MEMBERS}),
+    ROLE_ADMIN: ALL_RIGHTS - {RIGHT_PURGE, RIGHT_COORDINATE},
+    ROLE_PURGER: frozenset({RIGHT_PURGE}),
+    ROLE_AUDITOR: frozenset({RIGHT_AUDIT}),
+}
+# Services of gRPC itself, whose proto files are not ours. Health is for probes, which have no token.
+_OTHER_SERVICES = {
+    "grpc.health.v1.Health": RIGHT_PUBLIC,
+    "grpc.reflection.v1alpha.ServerReflection": RIGHT_CONNECT,
+}
+# Calls with these rights are too many for the audit log, or change nothing.
+_UNAUDITED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT_MONITOR, RIGHT_COORDINATE, RIGHT_AUDIT}
+# A backup makes this call every few seconds.
+_RENEW_METHOD = "/quiesce.v1.Node/RenewDrain"
+# Its right is `read`, but its parts may be writes.
+_COMBINE_METHOD = "/quiesce.v1.Records/Combine"
+_AUDITED_METHODS = {
+    f"/quiesce.v1.{method}" for method in ("Users/LogIn", "Users/SetPassword", "Users/RevokeTokens", "Transfers/Export")
+}
+# The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
+_UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
+# After these results the client repeats the call at another node, which records it.
+_REDIRECT_REASONS = {NotLeader.reason(), NoLeader.reason()}
+_MAX_SUBJECT_CHARACTERS = 200
+# The fields of a request that say what it is about. Others may have secrets, or be long.
+_SUBJECT_FIELDS = (
+    "name",
+    "database",
+    "user",
+    "id",
+    "repository",
+    "snapshot_id",
+    "policy",
+    "node_id",
+    "address",
+    "job_id",
+    "cluster_id",
+    "dry_run",
+)
+_TOKEN_CACHE_SIZE = 1_000
+# The rights of the callers of open streams are checked again after this time.
+_REAUTHORIZE_INTERVAL_S = 5.0
+# The event of the lines in the audit log. Only callers with rights can cause them.
+AUDIT_EVENT = "audit"
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """A user or a daemon, and what it may do. `databases` is empty for all databases."""
+
+    name: str
+    rights: Rights
+    databases: frozenset[str] = frozenset()
+
+    @classmethod
+    def from_user(cls, user: User) -> Caller:
+        """Return what a user may do."""
+        rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
+        return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
+
+    def require_right(self, required_right: Right.ValueType) -> None:
+        """Raise NotAllowed if the caller lacks a right."""
+        if required_right not in self.rights:
+            raise NotAllowed(
+                user=self.name,
+                right=f"{format_right(required_right)} (roles with it: {format_roles_with_right(required_right)})",
+            )
+
+    def can_use_database(self, database: str) -> bool:
+        """Return whether a database is one of those that the caller's rights are for."""
+        if database == SYSTEM:
+            # The coordinators keep their state there.
+            return RIGHT_COORDINATE in self.rights
+        return not self.databases or database in self.databases
+
+    def authorize_request(self, request: Message, required_right: Right.ValueType) -> None:
+        """Check what a request asks for, beyond the right to call its method.
+
+        Raises:
+            NotAllowed: it is about a database that the caller may not use, or the caller lacks the right.
+        """
+        if isinstance(request, CombineRequest):
+            # Most parts are alike, and one check takes 4 µs.
+            parts = [(kind, getattr(part, kind)) for part in request.parts if (kind := part.WhichOneof("request"))]
+            for (kind, _), part in {(kind, part.database): part for kind, part in parts}.items():
+                self.authorize_request(part, RIGHT_WRITE if kind == "write" else RIGHT_READ)
+            return
+        self.require_right(required_right)
+        if isinstance(request, CreateBackupRequest) and request.create_repository:
+            self.require_right(RIGHT_PROTECTION)
+        if required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
+            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces")):
+                database = getattr(request, field)
+                if database and not self.can_use_database(database):
+                    raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in database `{database}`")
+
+
+@cache
+def _find_existing_fields(descriptor: Descriptor, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the fields with these names that a kind of message has. A search in each call would take 50 µs."""
+    return tuple(name for name in names if name in descriptor.fields_by_name)
+
+
+def format_right(required_right: Right.ValueType) -> str:
+    """Return the name of a right as users read it: RIGHT_BACKUP is `backup`."""
+    return Right.Name(required_right).removeprefix("RIGHT_").lower()
+
+
+def get_required_right(method: str) -> Right.ValueType:
+    """Return the right for a method, given as `/package.Service/Method`. RIGHT_UNSPECIFIED: the method is refused."""
+    service, _, name = method.strip("/").partition("/")
+    if service in _OTHER_SERVICES:
+        return _OTHER_SERVICES[service]
+    try:
+        descriptor = descriptor_pool.Default().FindMethodByName(f"{service}.{name}")
+    except KeyError:
+        return RIGHT_UNSPECIFIED
+    return descriptor.GetOptions().Extensions[right]
+
+
+def format_roles_with_right(required_right: Right.ValueType) -> str:
+    """Return the names of the roles that have a right."""
+    names = (
+        Role.Name(role).removeprefix("ROLE_").lower()
+        for role, rights in ROLE_RIGHTS.items()
+        if required_right in rights
+    )
+    return ", ".join(names) or "none"
+
+
+# The caller of the current call. None: the server has no guard, or the method is for everybody.
+CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
+
+
+def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
+    """Check that the caller of the current call may do what a message asks for. Raises NotAllowed."""
+    caller = CALLER.get()
+    if caller is not None:
+        caller.authorize_request(request, required_right)
+
+
+def require_right(required_right: Right.ValueType) -> None:
+    """Check that the caller of the current call has a right that its effect needs. Raises NotAllowed."""
+    caller = CALLER.get()
+    if caller is not None:
+        caller.require_right(required_right)
+
+
+class Authorizer:
+    """Finds the caller of each call, and refuses calls without the right for them.
+
+    Args:
+        authorities: returns the certificates of the authorities that issue the certificates of daemons.
+        authenticate_user: returns the user of a token, or raises NotAuthenticated. Until it is set, only daemons may
+            call.
+    """
+
+    def __init__(self, authorities: Callable[[], bytes]) -> None:
+        self._authorities = authorities
+        # The daemon must run it. Until then, it keeps the first entries.
+        self.audit = AuditTrail()
+        self.authenticate_user: Callable[[str], Awaitable[Caller]] | None = None
+        # The error for users until then.
+        self.not_ready_error: QuiesceError = NoLeader()
+        # Signed tokens that were verified, with their expiry in Unix seconds.
+        self._token_cache: dict[str, tuple[Caller, float]] = {}
+        self.streams: set[UserStream] = set()
+
+    async def reauthorize_streams(self) -> None:
+        """End the streams whose callers have lost the right to them, until cancelled. A stream may last for hours."""
+        while True:
+            await asyncio.sleep(_REAUTHORIZE_INTERVAL_S)
+            for stream in [*self.streams]:
+                await stream.reauthorize()
+
+    async def authenticate_caller(self, context: Context) -> Caller:
+        """Return the caller of a call.
+
+        Raises:
+            NotAuthenticated: there is no valid token.
+            QuiesceError: the server cannot check tokens now. Another node may.
+        """
+        token = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
+        if not isinstance(token, str) or not token.startswith(BEARER):
+            raise NotAuthenticated(detail="the call has no token")
+        token = token.removeprefix(BEARER)
+        if token.count(".") == 2:
+            return self._authenticate_daemon(token)
+        if self.authenticate_user is None:
+            raise type(self.not_ready_error)(**self.not_ready_error.fields)
+        return await self.authenticate_user(token)
+
+    def _authenticate_daemon(self, token: str) -> Caller:
+        cached = self._token_cache.get(token)
+        if cached is None or cached[1] < time.time():
+            # Imported here, because most clients import this package too, and do not need it.
+            from quiesce_core.server.signed_tokens import verify_token
+
+            name, expires_s = verify_token(token, self._authorities())
+            if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
+                self._token_cache.clear()
+            # The same certificate opens the internal port, through which everything can be changed.
+            self._token_cache[token] = cached = Caller(name, ALL_RIGHTS), expires_s
+        return cached[0]
+
+
+class UserStream:
+    """Context manager for the stream of a user. If the user loses the right, it raises the error of `authorize_call`."""
+
+    def __init__(self, access: MethodAccess, context: Context, caller: Caller, streams: set[UserStream]) -> None:
+        self._access = access
+        self._context = context
+        self._caller = caller
+        self._streams = streams
+        self._task = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._auth_error: QuiesceError | None = None
+
+    def __enter__(self) -> None:
+        self._streams.add(self)
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._streams.discard(self)
+        if self._auth_error is not None and error_type is asyncio.CancelledError:
+            self._task.uncancel()
+            with wrap_errors_after_change(
+                "The operation has begun, and may take effect", happened=self._access.is_mutating
+            ):
+                raise self._auth_error from None
+
+    async def reauthorize(self) -> None:
+        """End the stream if its user could not begin it now."""
+        try:
+            await self._access.authorize_call(self._context)
+        except (NotAuthenticated, NotAllowed) as error:
+            self._abort_stream(error)
+        except QuiesceError:
+            # The cluster does not answer now.
+            pass
+        else:
+            caller, previous_databases = CALLER.get(), self._caller.databases
+            # An empty set stands for all databases.
+            if (
+                caller is not None
+                and caller.databases
+                and not (previous_databases and previous_databases <= caller.databases)
+            ):
+                self._abort_stream(NotAllowed(user=caller.name, right="to use the same databases as before"))
+
+    def _abort_stream(self, error: QuiesceError) -> None:
+        if self in self._streams:
+            self._streams.discard(self)
+            self._auth_error = error
+            self._task.cancel()
+
+
+class MethodAccess:
+    """Applies the guard of a server to one method. Without a guard, everybody may call it."""
+
+    def __init__(self, authorizer: Authorizer | None, method: str) -> None:
+        # Imported here, because clients import this module too, and structlog takes a third of their start.
+        import structlog
+
+        self._log = structlog.get_logger(AUDIT_EVENT)
+        self._authorizer = authorizer
+        self._method = method
+        self._required_right = get_required_right(method)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the protocol has this method."""
+        return self._required_right != RIGHT_UNSPECIFIED
+
+    @property
+    def is_mutating(self) -> bool:
+        """Whether a call of this method may change something."""
+        return self._required_right not in (RIGHT_READ, RIGHT_MONITOR) or self._method == _COMBINE_METHOD
+
+    async def authorize_call(self, context: Context) -> None:
+        """Find the caller, and check its right, before the request is read.
+
+        Raises:
+            NotAuthenticated: there is no valid token.
+            NotAllowed: the caller lacks the right.
+        """
+        if self._authorizer is None or self._required_right == RIGHT_PUBLIC:
+            return
+        try:
+            caller = await self._authorizer.authenticate_caller(context)
+            caller.require_right(self._required_right)
+        except (NotAuthenticated, NotAllowed) as error:
+            self._log_refusal(context, error)
+            raise
+        CALLER.set(caller)
+
+    def track_stream(self, context: Context) -> AbstractContextManager[None]:
+        """Return the context manager for a call that streams and was admitted."""
+        caller = CALLER.get()
+        # A daemon's certificate opens everything anyway, and the token in its call expires after some minutes.
+        if self._authorizer is None or caller is None or RIGHT_COORDINATE in caller.rights:
+            return nullcontext()
+        return UserStream(self, context, caller, self._authorizer.streams)
+
+    def authorize_request(self, request: Message, context: Context) -> None:
+        """Check what the request asks for. Raises NotAllowed."""
+        try:
+            authorize_current_caller(request, self._required_right)
+        except NotAllowed as error:
+            self._log_refusal(context, error)
+            raise
+
+    def _log_refusal(self, context: Context, error: QuiesceError) -> None:
+        self._log.warning("call refused", method=self._method, source=context.peer(), reason=error.message())
+        if self._authorizer is not None:
+            self._authorizer.audit.count_refusal(
+                self._build_audit_entry(context, error.fields.get("user", ""), error.reason())
+            )
+
+    def _build_audit_entry(self, context: Context, user: str, result: str, **fields: Any) -> AuditEntry:
+        # Such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
+        source = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+        call = self._method.removeprefix("/quiesce.v1.")
+        return AuditEntry(time_ms=clock_ms(), user=user, source=source, call=call, result=result, count=1, **fields)
+
+    def wrap_with_audit(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a handler that also writes each call to the audit log, if such calls belong there."""
+        is_audited = self._method in _AUDITED_METHODS or (
+            self._required_right not in _UNAUDITED_RIGHTS and self._method != _RENEW_METHOD
+        )
+        if self._authorizer is None or not is_audited:
+            return handler
+        if inspect.isasyncgenfunction(handler):
+
+            async def audit_stream_call(request: Any, context: Context) -> AsyncGenerator[Any]:
+                with self._audit_call(request, context):
+                    async with aclosing(handler(request, context)) as responses:
+                        async for response in responses:
+                            yield response
+
+            return audit_stream_call
+
+        async def audit_unary_call(request: Any, context: Context) -> Any:
+            with self._audit_call(request, context):
+                return await handler(request, context)
+
+        return audit_unary_call
+
+    @contextmanager
+    def _audit_call(self, request: Any, context: Context) -> Iterator[None]:
+        caller, result = CALLER.get(), "CANCELLED"
+        # Read the fields now, because the handler may change the request.
+        subject_message = getattr(request, "spec", request)
+        subject = {
+            name: str(value)[:_MAX_SUBJECT_CHARACTERS]
+            for name in _SUBJECT_FIELDS
+            if (value := getattr(subject_message, name, None))
+        }
+        try:
+            yield
+            result = "OK"
+        except QuiesceError as error:
+            result = error.reason()
+            raise
+        finally:
+            refused = result != "OK" and self._required_right in _UNPRIVILEGED_RIGHTS
+            user = caller.name if caller is not None else "" if refused else subject.get("name", "")
+            is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
+                caller is not None and RIGHT_USERS in caller.rights
+            )
+            chain = AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS
+            # Lines with the event AUDIT are never dropped. So strangers must not be able to cause many.
+            event = "call refused" if refused else AUDIT_EVENT
+            self._log.info(event, user=user, call=self._method, source=context.peer(), result=result, subject=subject)
+            if self._authorizer is not None and result not in _REDIRECT_REASONS:
+                entry = self._build_audit_entry(context, user, result, chain=chain, subject=subject)
+                (self._authorizer.audit.count_refusal if refused else self._authorizer.audit.add)(entry)
+
+
+def hash_token(token: str) -> str:
+    """Return the id of a user's token: its hash, which is all that the cluster stores."""
+    return hashlib.sha256(token.encode()).hexdigest()

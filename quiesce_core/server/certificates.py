@@ -1,0 +1,223 @@
+"""A private certificate authority, and certificates for the daemons of a cluster.
+
+Each daemon has a directory with three files, as cert-manager for Kubernetes names them: `ca.crt`, `tls.crt` and
+`tls.key`. All certificates contain the DNS name `quiesce`, which is checked instead of the address. So addresses may
+change. The name of the daemon is the common name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from quiesce.errors import FileUnusable, InvalidRequest
+from quiesce.rpc.tls import AUTHORITY, CERTIFICATE, DNS_NAME, KEY, read_file
+from quiesce_core.base.durable_files import fsync
+from quiesce_core.server.signed_tokens import get_dns_names
+
+_AUTHORITY_KEY = "ca.key"
+_AUTHORITY_DAYS = 3_650
+# The clocks of other machines may be late.
+_CLOCK_SKEW = timedelta(hours=1)
+_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateInfo:
+    """What a certificate says. `expires` is in UTC."""
+
+    name: str
+    dns_names: tuple[str, ...]
+    issuer: str
+    expires: datetime
+
+
+def create_authority(directory: Path) -> Path:
+    """Create a certificate authority in a directory: `ca.crt` and `ca.key`. Return the path of the certificate.
+
+    Raises:
+        FileUnusable: there is one already, or the files cannot be written.
+    """
+    key, certificate = _generate_authority()
+    _write_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True)
+    _write_file(directory / AUTHORITY, certificate)
+    return directory / AUTHORITY
+
+
+def add_authority(directory: Path) -> Path:
+    """Create a second authority, which issues all certificates from now on. Return the path of both certificates.
+
+    Raises:
+        InvalidRequest: there are two already.
+        FileUnusable: the first one cannot be read, or the files cannot be written.
+    """
+    _, _, other_authorities = _read_authorities(directory)
+    if other_authorities:
+        raise InvalidRequest(detail=f"{directory / AUTHORITY} has two authorities already: finish that rotation first")
+    current_pem = read_file(directory / AUTHORITY)
+    key, certificate = _generate_authority()
+    # In this order, because `issue_certificate` selects the certificate that belongs to the key.
+    _write_file(directory / AUTHORITY, certificate + current_pem, replace=True)
+    _write_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True, replace=True)
+    return directory / AUTHORITY
+
+
+def remove_old_authority(directory: Path) -> Path:
+    """Keep only the authority that issues certificates. Return the path of its certificate.
+
+    Raises:
+        InvalidRequest: a daemon still has a certificate of another authority.
+        FileUnusable: a file cannot be read or written.
+    """
+    _, certificate, _ = _read_authorities(directory)
+    stale_daemons = []
+    for path in sorted(directory.glob(f"*/{CERTIFICATE}")):
+        try:
+            x509.load_pem_x509_certificate(read_file(path)).verify_directly_issued_by(certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            stale_daemons.append(path.parent.name)
+    if stale_daemons:
+        raise InvalidRequest(detail=f"the old authority has issued {', '.join(stale_daemons)}: issue them again first")
+    _write_file(directory / AUTHORITY, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
+    return directory / AUTHORITY
+
+
+def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
+    """Return the key and the certificate of a new authority."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Quiesce certificate authority")])
+    usage = x509.KeyUsage(
+        digital_signature=False, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
+        data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
+    )  # fmt: skip
+    certificate = (
+        _build_unsigned_certificate(name, name, key.public_key(), _AUTHORITY_DAYS)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(usage, critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    return key, certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def _read_authorities(directory: Path) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
+    """Return the key that issues certificates, its certificate, and the other trusted ones. Raises FileUnusable."""
+    if not (directory / _AUTHORITY_KEY).exists():
+        raise FileUnusable(file=directory, detail="it has no certificate authority. `quiesce certs init` creates one")
+    try:
+        key = serialization.load_pem_private_key(read_file(directory / _AUTHORITY_KEY), None)
+        trusted = x509.load_pem_x509_certificates(read_file(directory / AUTHORITY))
+    except ValueError as error:
+        raise FileUnusable(file=directory / AUTHORITY, detail=f"it or its key is damaged: {error}") from None
+    issuing = [certificate for certificate in trusted if certificate.public_key() == key.public_key()]
+    if not isinstance(key, ec.EllipticCurvePrivateKey) or not issuing:
+        raise FileUnusable(file=directory / _AUTHORITY_KEY, detail="it is not the key of `quiesce certs init`")
+    return key, issuing[0], [certificate for certificate in trusted if certificate not in issuing]
+
+
+def issue_certificate(
+    authority_directory: Path, name: str, directory: Path, *, days: int, hosts: tuple[str, ...] = ()
+) -> CertificateInfo:
+    """Create a certificate for a daemon, and write its three files to `directory`. Files from before are replaced.
+
+    Args:
+        authority_directory: the directory of the certificate authority.
+        name: the name of the daemon, such as `node-1`.
+        directory: where the files are written.
+        days: how long the certificate is valid.
+        hosts: further DNS names, for clients that check the address.
+
+    Raises:
+        InvalidRequest: the name is not valid.
+        FileUnusable: the authority cannot be read, or the files cannot be written.
+    """
+    if _NAME.fullmatch(name) is None:
+        raise InvalidRequest(detail=f"`{name}` is not a name of lower-case letters, digits and hyphens, such as node-1")
+    authority_key, issuer, _ = _read_authorities(authority_directory)
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    certificate = (
+        _build_unsigned_certificate(subject, issuer.subject, key.public_key(), days)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(host) for host in (DNS_NAME, *hosts)]), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(key_usages), critical=False)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
+        .sign(authority_key, hashes.SHA256())
+    )
+    _write_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
+    _write_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
+    _write_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
+    return read_certificate_info(directory / CERTIFICATE)
+
+
+def read_certificate_info(path: Path) -> CertificateInfo:
+    """Return what the first certificate in a file says.
+
+    Raises:
+        FileUnusable: the file cannot be read, or contains no certificate.
+    """
+    try:
+        certificate = x509.load_pem_x509_certificate(read_file(path))
+    except ValueError as error:
+        raise FileUnusable(file=path, detail=f"it contains no certificate: {error}") from None
+    return CertificateInfo(
+        _get_common_name(certificate.subject),
+        get_dns_names(certificate),
+        _get_common_name(certificate.issuer),
+        certificate.not_valid_after_utc,
+    )
+
+
+def _get_common_name(name: x509.Name) -> str:
+    attributes = name.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(attributes[0].value) if attributes else ""
+
+
+def _build_unsigned_certificate(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int
+) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - _CLOCK_SKEW)
+        .not_valid_after(now + timedelta(days=days))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )
+
+
+def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
+    key_format = serialization.PrivateFormat.PKCS8
+    return key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption())
+
+
+def _write_file(path: Path, content: bytes, *, secret: bool = False, replace: bool = False) -> None:
+    """Write a file durably. Without `replace`, an existing file is an error. Only the owner can read a secret."""
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.part")
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not replace and path.exists():
+            raise FileUnusable(file=path, detail="it already exists")
+        temp_path.unlink(missing_ok=True)
+        with os.fdopen(
+            os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "wb"
+        ) as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        temp_path.replace(path)
+        fsync(path.parent)
+    except OSError as error:
+        raise FileUnusable(file=path, detail=error.strerror or error) from error

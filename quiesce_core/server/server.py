@@ -1,0 +1,175 @@
+"""Creates all gRPC servers, with health service, reflection and limits, and all channels."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import grpc.aio
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1._async import HealthServicer
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_reflection.v1alpha._async import ReflectionServicer
+
+from quiesce.errors import AddressInUse, ServerOverloaded
+from quiesce.limits import CHANNEL_OPTIONS, CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
+from quiesce.rpc import tls
+from quiesce_core.server.access import Authorizer
+from quiesce_core.server.admission import AdmissionControl
+from quiesce_core.server.measurements import RequestCounts
+
+
+def open_listening_socket(address: str) -> socket.socket:
+    """Return a socket that listens on `host:port`.
+
+    Raises:
+        AddressInUse: the address is in use, or does not belong to this machine.
+    """
+    host, _, port = address.rpartition(":")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.socket(family)
+    try:
+        # With this option, old connections that still close do not block the address.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((host.strip("[]"), int(port)))
+        listener.listen()
+    except OSError as error:
+        listener.close()
+        raise AddressInUse(address=address, detail=error.strerror or error) from None
+    return listener
+
+
+def check_address_free(address: str) -> None:
+    """Check that `host:port` is free. Another process may still take it before the caller does.
+
+    Raises:
+        AddressInUse: the address is in use, or does not belong to this machine.
+    """
+    open_listening_socket(address).close()
+
+
+_RETRY_MS = 100
+
+
+class RpcServer:
+    """A gRPC server that reports its health by service name.
+
+    Add services to `grpc`, which limits their calls, or to a separate `create_admission_control`.
+
+    Args:
+        address: `host:port` to listen on.
+        credentials: returns the certificate of the port; None: plain text.
+        authorizer: returns what checks the callers; None: everybody may call everything.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        credentials: Callable[[], grpc.ServerCredentials | None] = tls.create_server_credentials,
+        make_authorizer: Callable[[], Authorizer | None] = tls.create_authorizer,
+    ) -> None:
+        self.address = address
+        self._credentials = credentials
+        connections = ("grpc.max_allowed_incoming_connections", reserve_connection_limit())
+        self._server = grpc.aio.server(options=[*SERVER_OPTIONS, connections])
+        self.authorizer = make_authorizer()
+        self.requests = RequestCounts()
+        self.grpc = self.create_admission_control(max_calls=OPEN_CALLS, refusal=self._build_overload_error).as_server
+        self._port: int | None = None
+        self._reauthorize_task: asyncio.Task[None] | None = None
+        self._health = HealthServicer()
+
+    def create_admission_control(self, **options: Any) -> AdmissionControl:
+        """Return an intake with separate limits. The options are those of `AdmissionControl`."""
+        return AdmissionControl(self._server, authorizer=self.authorizer, requests=self.requests, **options)
+
+    def _build_overload_error(self, open_calls: int) -> ServerOverloaded:
+        detail = f"{open_calls} calls are open, and some of them wait for their requests to arrive"
+        return ServerOverloaded(address=self.address, detail=detail, retry_ms=_RETRY_MS)
+
+    async def set_serving(self, service: str, serving: bool) -> None:
+        """Set the health status of `service`. The name "" stands for the whole process."""
+        status = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
+        await self._health.set(service, status)
+
+    def listen(self) -> int:
+        """Bind the address, and return the port. Calls wait until `start`.
+
+        Raises:
+            AddressInUse: the address is in use, or does not belong to this machine.
+        """
+        if self._port is None:
+            # Check this first, because gRPC would print its own message to standard error.
+            check_address_free(self.address)
+            try:
+                credentials = self._credentials()
+                port = (
+                    self._server.add_insecure_port(self.address)
+                    if credentials is None
+                    else self._server.add_secure_port(self.address, credentials)
+                )
+            except RuntimeError as error:
+                raise AddressInUse(address=self.address, detail=str(error)) from error
+            if port == 0:
+                raise AddressInUse(address=self.address, detail="the bind was refused")
+            self._port = port
+        return self._port
+
+    async def start(self, services: Iterable[str]) -> int:
+        """Start to answer calls, and return the port. `services` are the full names of the services, for reflection.
+
+        Raises:
+            AddressInUse: the address is in use, or does not belong to this machine.
+        """
+        names = [*services, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME]
+        # These come last, because gRPC asks the services for the handler of a call in the order of their addition.
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
+        port = self.listen()
+        await self._server.start()
+        if self.authorizer is not None:
+            self._reauthorize_task = asyncio.create_task(self.authorizer.reauthorize_streams())
+        return port
+
+    async def stop(self, grace_s: float) -> None:
+        """Refuse new calls, and cancel the calls that still run after `grace_s` seconds."""
+        if self._reauthorize_task is not None:
+            self._reauthorize_task.cancel()
+        await self._health.enter_graceful_shutdown()
+        await self._server.stop(grace_s)
+
+
+def reserve_connection_limit() -> int:
+    """Return the maximum number of connections. If the process may open too few files, raise that limit first.
+
+    Many systems start processes with a limit of 1,024 open files, but permit far more.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    required_files = CONNECTIONS + RESERVED_FILES
+    if soft != resource.RLIM_INFINITY and soft < required_files:
+        soft = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        return max(soft - RESERVED_FILES, soft // 4)
+    return CONNECTIONS
+
+
+def open_server(address: str) -> RpcServer:
+    """Return a server for `host:port` that does not listen yet. Port 0 selects a free port."""
+    return RpcServer(address)
+
+
+def open_channel(address: str, credentials: tls.Credentials | None = None) -> grpc.aio.Channel:
+    """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
+
+    It trusts the authority of the credentials, or else that of this process. The calls must present them.
+    """
+    # Use a separate subchannel pool, because clients of different clusters must not share back-off.
+    options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+    tls_credentials = tls.create_channel_credentials(credentials)
+    if tls_credentials is None:
+        return grpc.aio.insecure_channel(address, options=options)
+    options.append(("grpc.ssl_target_name_override", tls.DNS_NAME))
+    return grpc.aio.secure_channel(address, tls_credentials, options=options)

@@ -1,0 +1,71 @@
+"""Checksums of record clusters: the sum of the hashes of their records. See docs/formats/record.md, "Rolling checksum".
+
+A replica updates them with each write. A snapshot gets them from its own bytes. So the two share no input.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from blake3 import blake3
+
+from quiesce_core.snapshot.pages import CHECKSUM_BYTES, DATABASE_PAGE, PageTable
+
+_MODULUS = 1 << 8 * CHECKSUM_BYTES
+EMPTY_CHECKSUM = bytes(CHECKSUM_BYTES)
+_TALLY = struct.Struct(">IIQ16s")
+
+
+class RecordTally(NamedTuple):
+    """The number of records in a record cluster, and their checksum. The checksum is empty if it is not known."""
+
+    records: int = 0
+    checksum: bytes = EMPTY_CHECKSUM
+
+
+# By database name and record cluster.
+Tallies = Mapping[tuple[str, int], RecordTally]
+
+
+def add_to_checksum(checksum: bytes, addend: int) -> bytes:
+    """Return a checksum after a hash, or a sum of hashes, is added."""
+    return ((int.from_bytes(checksum) + addend) % _MODULUS).to_bytes(CHECKSUM_BYTES)
+
+
+def tally_table(table: PageTable) -> Tallies:
+    """Return the tallies of the record clusters that have records in a snapshot."""
+    tallies: dict[tuple[str, int], RecordTally] = {}
+    for row in table.rows:
+        if row.cluster != DATABASE_PAGE:
+            cluster = table.databases[row.database].name, row.cluster
+            records, checksum = tallies.get(cluster, RecordTally())
+            checksum = add_to_checksum(checksum, int.from_bytes(row.checksum)) if checksum and row.checksum else b""
+            tallies[cluster] = RecordTally(records + row.records, checksum)
+    return tallies
+
+
+def digest_tallies(tallies: Tallies) -> str:
+    """Return one digest of all tallies, as 64 hexadecimal digits. It is empty if a checksum is not known."""
+    if not all(tally.checksum for tally in tallies.values()):
+        return ""
+    hasher = blake3()
+    for (database, cluster), tally in sorted(tallies.items()):
+        if tally != RecordTally():
+            name = database.encode()
+            hasher.update(_TALLY.pack(len(name), cluster, *tally) + name)
+    return hasher.hexdigest()
+
+
+def describe_differences(computed: Tallies, expected: Tallies) -> Iterator[str]:
+    """Yield a text for each record cluster that differs. If no checksum is expected, only its count is compared."""
+    for database, cluster in sorted({*computed, *expected}):
+        computed_tally, expected_tally = (
+            tallies.get((database, cluster), RecordTally()) for tallies in (computed, expected)
+        )
+        subject = f"record cluster {cluster} of database `{database}`"
+        if computed_tally.records != expected_tally.records:
+            yield f"{subject} has {computed_tally.records:,} records instead of {expected_tally.records:,}"
+        elif expected_tally.checksum and computed_tally.checksum != expected_tally.checksum:
+            yield f"{subject} has the checksum {computed_tally.checksum.hex()} instead of {expected_tally.checksum.hex()}"

@@ -1,0 +1,234 @@
+"""The containers of the format, which detect a change of any byte: sealed JSON, and packs of compressed segments.
+
+The name of a pack is the BLAKE3-256 of its bytes. An index at its end makes it readable without a manifest. The formats
+are in docs/formats: repository.md, "Sealed JSON", and snapshot.md, "Pack".
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import struct
+import sys
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import lz4.frame
+import msgspec
+from blake3 import blake3
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+Document = TypeVar("Document", bound=msgspec.Struct)
+
+
+class MalformedObject(ValueError):
+    """Bytes that do not match their format. The message says what is wrong and where."""
+
+
+PACK_BYTES = 32 << 20
+_MAGIC = b"QPK\x01"
+_TAIL_MAGIC = b"QPX\x01"
+# The first bytes of a Zstandard frame.
+_ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
+_ENTRY = struct.Struct(">32sIII")
+# BLAKE3 of the entries, number of entries, magic.
+_TAIL = struct.Struct(">32sI4s")
+# A segment has 4 MiB at most, or one record, before compression.
+MAX_SEGMENT_BYTES = 64 << 20
+# A pack has 32 MiB at most, or one segment, plus its index. With tiny segments, the index can be as large as the rest.
+MAX_PACK_BYTES = 64 << 20
+
+
+class PackEntry(NamedTuple):
+    """The place of a segment in a pack. Lengths and offset are bytes. `digest` is the digest of the raw bytes."""
+
+    digest: bytes
+    offset: int
+    stored_length: int
+    raw_length: int
+
+
+def compute_digest(data: bytes) -> bytes:
+    """Return the BLAKE3-256 of `data`."""
+    return blake3(data).digest()
+
+
+def compress(raw: bytes) -> bytes:
+    """Return `raw` as one Zstandard frame."""
+    # Level 1 stores 30 % less than LZ4: docs/decisions/0062-zstandard.md. There is a digest of each segment, so the
+    # frames need no checksums.
+    return zstd.compress(raw, 1)
+
+
+def decompress(frame: bytes, raw_length: int) -> bytes:
+    """Return the content of exactly one frame.
+
+    Raises:
+        MalformedObject: the frame is incomplete, or its content does not have `raw_length` bytes.
+    """
+    if not 0 <= raw_length <= MAX_SEGMENT_BYTES:
+        raise MalformedObject(f"a length of {raw_length} bytes is over the limit of {MAX_SEGMENT_BYTES}")
+    raw, rest = decompress_frame(frame, raw_length)
+    if rest or len(raw) != raw_length:
+        raise MalformedObject(f"a frame holds {len(raw)} bytes, not {raw_length}, and {len(rest)} follow it")
+    return raw
+
+
+def decompress_frame(data: bytes, limit: int) -> tuple[bytes, bytes]:
+    """Return the content of the frame at the beginning of `data`, and the bytes after the frame.
+
+    The frame may be one of Zstandard or of LZ4, which older versions used for segments.
+
+    Raises:
+        MalformedObject: the frame is incomplete, or its content is longer than `limit`. At most `limit` bytes are
+            decompressed.
+    """
+    decompressor = zstd.ZstdDecompressor() if data.startswith(_ZSTANDARD_MAGIC) else lz4.frame.LZ4FrameDecompressor()
+    try:
+        raw: bytes = decompressor.decompress(data, max_length=max(limit, 1))
+    except (zstd.ZstdError, RuntimeError, ValueError, MemoryError) as error:
+        raise MalformedObject(f"it cannot be decompressed: {error}") from error
+    if not decompressor.eof:
+        raise MalformedObject(f"a frame is cut short, or its content is longer than {limit} bytes")
+    return raw, decompressor.unused_data or b""
+
+
+class PackBuilder:
+    """Collects compressed segments in memory until the pack has its full size."""
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = [_MAGIC]
+        self._entries: list[PackEntry] = []
+        self.size = len(_MAGIC)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def has_space_for(self, frame: bytes) -> bool:
+        """Return whether `frame` fits into the pack. The first frame always fits."""
+        # With tiny segments, the index is larger than the frames. A kibibyte stays free for the tail and for
+        # `add_nonce`.
+        before_index = MAX_PACK_BYTES - len(self._entries) * _ENTRY.size - 1024
+        return not self._entries or self.size + len(frame) <= min(PACK_BYTES, before_index)
+
+    def add(self, raw_digest: bytes, frame: bytes, raw_length: int) -> int:
+        """Append a compressed segment and return its offset in the pack."""
+        offset = self.size
+        self._parts.append(frame)
+        self._entries.append(PackEntry(raw_digest, offset, len(frame), raw_length))
+        self.size += len(frame)
+        return offset
+
+    def add_nonce(self, nonce: bytes) -> None:
+        """Add a segment that no page table uses. So a pack with the same other segments gets another name."""
+        self.add(compute_digest(nonce), compress(nonce), len(nonce))
+
+    def finish(self) -> tuple[bytes, bytes]:
+        """Return the bytes of the pack and their digest, which is its name."""
+        entries = b"".join(_ENTRY.pack(*entry) for entry in self._entries)
+        data = b"".join((*self._parts, entries, _TAIL.pack(compute_digest(entries), len(self._entries), _TAIL_MAGIC)))
+        return data, compute_digest(data)
+
+
+def compute_pack_size(stored_lengths: Sequence[int]) -> int:
+    """Return the length of a pack with segments of these lengths."""
+    return len(_MAGIC) + sum(stored_lengths) + len(stored_lengths) * _ENTRY.size + _TAIL.size
+
+
+def parse_pack_index(pack_size: int, tail: bytes) -> list[PackEntry] | int:
+    """Return the index of a pack, read from `tail`, the last bytes of the pack. `pack_size` is the length of the pack.
+
+    If `tail` is too short, return the number of last bytes that are needed.
+
+    Raises:
+        MalformedObject: the pack does not end with a valid index.
+    """
+    if pack_size > MAX_PACK_BYTES:
+        raise MalformedObject(f"a pack of {pack_size} bytes is over the limit of {MAX_PACK_BYTES}")
+    if len(tail) < _TAIL.size:
+        if pack_size < len(_MAGIC) + _TAIL.size:
+            raise MalformedObject(f"a pack of {pack_size} bytes is too short")
+        return _TAIL.size
+    checksum, count, magic = _TAIL.unpack(tail[-_TAIL.size :])
+    needed_bytes: int = _TAIL.size + count * _ENTRY.size
+    if magic != _TAIL_MAGIC or needed_bytes + len(_MAGIC) > pack_size:
+        raise MalformedObject("a pack has no index at its end")
+    if len(tail) < needed_bytes:
+        return needed_bytes
+    entries = tail[len(tail) - needed_bytes : len(tail) - _TAIL.size]
+    if compute_digest(entries) != checksum:
+        raise MalformedObject("the index of a pack does not fit its checksum")
+    return [PackEntry(*fields) for fields in _ENTRY.iter_unpack(entries)]
+
+
+# Longer documents are not read, because parsing takes up to 25 times as much memory.
+MAX_SEALED_BYTES = 16 << 20
+_PREFIX = b'{"checksum":"'
+_CHECKSUM_DIGITS = 64
+_ZEROS = b"0" * _CHECKSUM_DIGITS
+
+
+def seal_json(document: dict[str, Any] | msgspec.Struct) -> bytes:
+    """Return `document` as JSON text whose first key, `checksum`, covers every byte of it. `format` comes next.
+
+    JSON lacks some values of Python. A number that is not finite becomes null, and an unpaired surrogate becomes `?`.
+    """
+    values: dict[str, Any] = _sanitize_json_value(msgspec.to_builtins(document))
+    leading_fields = {"checksum": _ZEROS.decode(), **({"format": values.pop("format")} if "format" in values else {})}
+    text = json.dumps({**leading_fields, **values}, indent=1, separators=(",", ":")).encode() + b"\n"
+    # The checksum directly follows the brace, independent of the indentation of the rest.
+    text = b"{" + text[1:].lstrip()
+    checksum = blake3(text).hexdigest().encode()
+    return _PREFIX + checksum + text[len(_PREFIX) + _CHECKSUM_DIGITS :]
+
+
+def _sanitize_json_value(value: Any) -> Any:
+    if isinstance(value, str):
+        # Arguments and file names have surrogates for bytes that are not UTF-8.
+        return value.encode(errors="replace").decode()
+    if isinstance(value, dict):
+        return {_sanitize_json_value(key): _sanitize_json_value(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_sanitize_json_value(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def unseal_json(data: bytes) -> dict[str, Any]:
+    """Return the document, without its checksum.
+
+    Raises:
+        MalformedObject: the checksum does not match, or the content is not a JSON object.
+    """
+    start, end = len(_PREFIX), len(_PREFIX) + _CHECKSUM_DIGITS
+    if data[:start] != _PREFIX or len(data) < end:
+        raise MalformedObject("it does not begin with a checksum")
+    if blake3(_PREFIX + _ZEROS + data[end:]).hexdigest().encode() != data[start:end]:
+        raise MalformedObject("its bytes do not fit its checksum")
+    try:
+        # This is stricter than `json`, which accepts invalid Unicode.
+        document = msgspec.json.decode(data)
+    except (ValueError, RecursionError) as error:
+        raise MalformedObject(f"it is not JSON: {error}") from error
+    if not isinstance(document, dict):
+        raise MalformedObject("it is not a JSON object")
+    document.pop("checksum")
+    return document
+
+
+def unseal_json_as(document_type: type[Document], data: bytes, version: int | None = None) -> Document:
+    """Return the document as a value of type `document_type`.
+
+    Raises:
+        MalformedObject: also if the document does not match the type, or if its format is not `version`.
+    """
+    document = unseal_json(data)
+    if version is not None and document.get("format") != version:
+        raise MalformedObject(f"format {document.get('format')} is not known; this software knows {version}")
+    try:
+        return msgspec.convert(document, document_type)
+    except msgspec.ValidationError as error:
+        raise MalformedObject(str(error)) from error

@@ -1,0 +1,150 @@
+"""Which snapshots belong to one history, and which of them is `latest`. See docs/decisions/0086 and 0087.
+
+An operator chooses the name of a cluster, and may use it again. The id is random, and stands for one life of a cluster.
+A history is such a life, together with the lives from which it was restored or salvaged.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from quiesce.errors import SeveralClusters, UnknownSnapshot
+from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest
+
+if TYPE_CHECKING:
+    from quiesce.v1.node_pb2 import MemberList
+
+# Selects by id alone. In snapshots of version 0.2.0, the id is the name, which a later cluster may have too.
+_ID_PREFIX = "id:"
+
+
+def generate_cluster_id() -> str:
+    """Return the id for a new life of a cluster."""
+    return uuid.uuid4().hex
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """One life of a cluster: its id, its name, and its ancestors, the nearest first."""
+
+    cluster_id: str
+    name: str
+    ancestors: tuple[Ancestor, ...] = ()
+
+    @classmethod
+    def from_manifest(cls, manifest: Manifest) -> Lineage:
+        """Return the lineage of the cluster that made a snapshot."""
+        return cls(manifest.cluster_id, manifest.cluster_name or manifest.cluster_id, tuple(manifest.ancestors))
+
+    @classmethod
+    def from_member_list(cls, member_list: MemberList) -> Lineage:
+        """Return the lineage that a node has reported."""
+        ancestors = tuple(Ancestor(ancestor.cluster_id, ancestor.index) for ancestor in member_list.ancestors)
+        return cls(member_list.cluster_id, member_list.cluster_name or member_list.cluster_id, ancestors)
+
+    def derive_successor(self, cluster_id: str, index: int, name: str = "") -> Lineage:
+        """Return the lineage of a new cluster that continues this one after a log index. By default the name stays."""
+        ancestors = (Ancestor(self.cluster_id, index), *self.ancestors)
+        return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])
+
+    def descends_from(self, cluster_id: str) -> bool:
+        """Return whether a cluster is an ancestor of this one."""
+        return any(ancestor.cluster_id == cluster_id for ancestor in self.ancestors)
+
+    def includes(self, manifest: Manifest) -> bool:
+        """Return whether a snapshot is of this cluster, or of an ancestor up to the index at which it was left."""
+        return manifest.cluster_id == self.cluster_id or any(
+            ancestor.cluster_id == manifest.cluster_id and manifest.log_position.index <= ancestor.index
+            for ancestor in self.ancestors
+        )
+
+
+def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> list[Manifest]:
+    """Return the snapshots of the clusters that `selector` means: a name, an id, or the beginning of an id.
+
+    An empty selector means all clusters. After the prefix `id:`, it means only that id.
+    """
+    if selector.startswith(_ID_PREFIX):
+        return [manifest for manifest in manifests if manifest.cluster_id == selector.removeprefix(_ID_PREFIX)]
+    if not selector:
+        return list(manifests)
+    # A snapshot that a coordinator of version 0.2.0 has published lacks the name of its cluster.
+    ids = {manifest.cluster_id for manifest in manifests if selector in (manifest.cluster_id, manifest.cluster_name)}
+    ids = ids or {manifest.cluster_id for manifest in manifests if manifest.cluster_id.startswith(selector)}
+    return [manifest for manifest in manifests if manifest.cluster_id in ids]
+
+
+def build_exact_selector(manifests: Sequence[Manifest], cluster_id: str) -> str:
+    """Return the selector that means this cluster and no other."""
+    is_name = any(manifest.cluster_name == cluster_id != manifest.cluster_id for manifest in manifests)
+    return _ID_PREFIX + cluster_id if is_name else cluster_id
+
+
+def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repository: str) -> Manifest:
+    """Return the newest snapshot of all databases, among those of the clusters that `select_cluster_snapshots` selects.
+
+    Raises:
+        SeveralClusters: the snapshots are not of one history. The error says how to choose each.
+        UnknownSnapshot: no snapshot has all databases.
+    """
+    selected = select_cluster_snapshots(manifests, selector)
+    abandoned_ids = {snapshot_id for manifest in selected for snapshot_id in manifest.abandoned_snapshots}
+    current = sorted(
+        (manifest for manifest in selected if manifest.snapshot_id not in abandoned_ids), key=_get_log_order_key
+    )
+    is_single_history = not current or any(
+        all(map(lineage.includes, current)) for lineage in set(map(Lineage.from_manifest, current))
+    )
+    # The selector says that the user means the cluster as it is now, without the snapshots that it has abandoned.
+    if not is_single_history or _find_reused_cluster_ids(current) or (len(current) < len(selected) and not selector):
+        raise SeveralClusters(
+            repository=repository, clusters=_format_history_choices(manifests, current, abandoned_ids)
+        )
+    complete = [manifest for manifest in current if manifest.complete]
+    if not complete:
+        text = "of all databases" + (f" of cluster {selector}" if selector else "")
+        raise UnknownSnapshot(snapshot_id=text, repository=repository)
+    return complete[-1]
+
+
+def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:
+    # Log positions come first, because the clocks of two nodes may differ.
+    return manifest.log_position.index, manifest.log_position.term, manifest.started_ms, manifest.snapshot_id
+
+
+def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
+    """Return the ids under which version 0.2.0 made snapshots of different logs. In one log, time never goes back."""
+    unnamed = sorted(
+        (manifest for manifest in sorted_manifests if not manifest.cluster_name), key=lambda m: m.cluster_id
+    )
+    return {
+        later.cluster_id
+        for earlier, later in pairwise(unnamed)
+        if earlier.cluster_id == later.cluster_id and later.log_position.time_ms < earlier.log_position.time_ms
+    }
+
+
+def _format_history_choices(
+    manifests: Sequence[Manifest], current_manifests: Sequence[Manifest], abandoned_ids: Collection[str]
+) -> str:
+    """Return what a user can type to get the newest snapshot of each history. `current_manifests` is in the order of the logs."""
+    reused_ids, choices = _find_reused_cluster_ids(current_manifests), []
+    for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
+        name = Lineage.from_manifest(last).name
+        if cluster_id in reused_ids:
+            newest = max(
+                (m for m in current_manifests if m.cluster_id == cluster_id), key=lambda m: m.log_position.time_ms
+            )
+            choices.append(f"snapshot {newest.snapshot_id} (the last by time; several clusters had the id {name})")
+        else:
+            selector = build_exact_selector(manifests, cluster_id)
+            choices.append(f"--cluster-id {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
+    if abandoned_manifests := [manifest for manifest in manifests if manifest.snapshot_id in abandoned_ids]:
+        choices.append(
+            f"snapshot {max(abandoned_manifests, key=_get_log_order_key).snapshot_id} (its cluster was set back after it)"
+        )
+    return ", or ".join(choices)

@@ -1,0 +1,244 @@
+"""The manifest: describes a snapshot and lists its objects. Format: docs/formats/snapshot.md, "Manifest".
+
+Snapshot ids are used in file names, sort by time, and are short enough to type.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import msgspec
+
+from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
+from quiesce.limits import DATABASES
+from quiesce_core.snapshot.containers import (
+    MAX_PACK_BYTES,
+    MAX_SEALED_BYTES,
+    MalformedObject,
+    seal_json,
+    unseal_json,
+    unseal_json_as,
+)
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+
+# This stands for the newest snapshot, so it cannot be an id.
+LATEST = "latest"
+_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
+
+
+def is_snapshot_id(text: str) -> bool:
+    """Return whether `text` can be a snapshot id: letters, digits, `-` and `_`, but not `latest`."""
+    return text != LATEST and _ID.fullmatch(text) is not None
+
+
+def build_snapshot_id(time_ms: int, random_bits: int) -> str:
+    """Return an id such as `20261123T104502Z-3fa9c1`, from Unix milliseconds and at least 24 random bits."""
+    timestamp = datetime.fromtimestamp(time_ms / 1000, tz=UTC)
+    return f"{timestamp:%Y%m%dT%H%M%SZ}-{random_bits & 0xFFFFFF:06x}"
+
+
+FORMAT_VERSION = 1
+
+# Manifests are not trusted. Their digests become names of files, and their numbers go into messages with fixed sizes.
+Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+# Unix milliseconds up to the year 9999.
+Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
+# The limit of the coordinator.
+_MAX_POLICIES = 1_000
+MAX_NAMED_INDEXES = 1_000
+# Older ancestors are forgotten, and count as unrelated clusters.
+MAX_ANCESTORS = 100
+MAX_KNOWN_REPOSITORIES = 1_000
+Name = Annotated[str, msgspec.Meta(max_length=512)]
+NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
+
+
+class ManifestPosition(msgspec.Struct, frozen=True):
+    """The log position of a snapshot. `time_ms` is the calendar time of this position, in Unix milliseconds."""
+
+    term: Count
+    index: Count
+    time_ms: Time
+    epoch: Count
+
+
+class Ancestor(msgspec.Struct, frozen=True):
+    """A cluster from which another one was restored or salvaged, and the last index of its log that was taken over."""
+
+    cluster_id: Name
+    index: Count
+
+
+class DatabaseSummary(msgspec.Struct, frozen=True):
+    """A database in the snapshot. `bytes_raw` is the size of its segments before compression."""
+
+    name: Name
+    id: Count
+    records: Count
+    segments: Count
+    bytes_raw: Count
+
+
+class TableSummary(msgspec.Struct, frozen=True):
+    """The object with the page table. Its name is the BLAKE3-256 of its bytes."""
+
+    digest: Digest
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_TABLE_BYTES)]
+    rows: Count
+
+
+class PackSummary(msgspec.Struct, frozen=True):
+    """A pack to which the page table refers. Its name is the BLAKE3-256 of its bytes."""
+
+    digest: Digest
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_PACK_BYTES)]
+
+
+class Totals(msgspec.Struct, frozen=True):
+    """Totals of the snapshot and its cost: bytes read from the checkpoint, and bytes uploaded to the repository."""
+
+    records: Count
+    # Pages with at least one record, and database pages.
+    pages: Count
+    # Pages that were not read, because their stamps show that they have not changed since the base snapshot.
+    pages_reused: Count
+    # Pages that were read, but whose content was already in the repository.
+    pages_matched: Count
+    pages_uploaded: Count
+    bytes_raw: Count
+    bytes_stored: Count
+    bytes_read: Count
+    bytes_uploaded: Count
+
+
+class PolicyDocument(msgspec.Struct, frozen=True):
+    """A document of class `Policy` in the database `system`. Only the coordinator interprets `policy`."""
+
+    name: Name
+    policy: Annotated[str, msgspec.Meta(max_length=1 << 20)]
+
+
+class UnbuiltIndex(msgspec.Struct, frozen=True):
+    """An index that is not in the snapshot. It was being built, or its build had `failed`."""
+
+    database: Name
+    name: Name
+    failed: bool
+
+
+class SourceState(msgspec.Struct, frozen=True):
+    """Facts about the cluster at the log position that are not part of the content id."""
+
+    level: Count
+    # The lowest id that no database has ever had.
+    next_database: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
+    # The first NAMED_INDEXES of them, and the number of all.
+    unbuilt_indexes: Annotated[list[UnbuiltIndex], msgspec.Meta(max_length=MAX_NAMED_INDEXES)]
+    unbuilt_index_count: Count
+
+
+class ProtectionDocument(msgspec.Struct, frozen=True):
+    """A document of class `Protection` in the database `system`. Only the coordinator interprets `protection`."""
+
+    location: Annotated[str, msgspec.Meta(max_length=1 << 13)]
+    protection: Annotated[str, msgspec.Meta(max_length=1 << 16)]
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot. The worker creates the manifest, and the coordinator adds what only it knows before publishing."""
+
+    snapshot_id: str
+    cluster_id: Name
+    node_id: Count
+    log_position: ManifestPosition
+    content_id: Digest
+    # The digest of the counts and checksums of all record clusters. Empty: a version before 0.3.0 wrote the manifest.
+    records_checksum: Name = ""
+    # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
+    reread_why: str = ""
+    # True if the snapshot contains all databases of the cluster, not only selected ones.
+    complete: bool
+    databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]
+    table: TableSummary
+    packs: list[PackSummary]
+    totals: Totals
+    # The snapshot from which unchanged pages were reused. This snapshot does not depend on it.
+    base: str | None
+    # Unix milliseconds on the node's clock.
+    started_ms: Time
+    ended_ms: Time
+    # The impact on clients, as the coordinator measured it.
+    impact: dict[str, Any] | None = None
+    # Digests of the replicas' states at the log position, by node id.
+    replica_content_ids: dict[NodeId, Name] | None = None
+    software: str = ""
+    # The policy of the cluster `cluster_id` that started the backup; empty: a user started it.
+    policy: Name = ""
+    # True if an operator started this run of the policy, and not its schedule.
+    manual_run: bool = False
+    # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
+    policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_MAX_POLICIES)] | None = None
+    # None: a node or a coordinator before version 0.3.0 took part.
+    source: SourceState | None = None
+    # Empty: version 0.2.0 or earlier published the snapshot, and the name is `cluster_id`.
+    cluster_name: Name = ""
+    # The nearest first.
+    ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
+    # What an operator has confirmed to be outside this history: ids of clusters that have the same name, and ids of
+    # snapshots that this cluster made before it was set back to an earlier state.
+    unrelated_clusters: list[Name] = []
+    abandoned_snapshots: list[Name] = []
+    # What the cluster remembers about its repositories. A restored cluster remembers the same.
+    repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
+    format: int = FORMAT_VERSION
+
+    def contains_databases_of(self, other: Manifest) -> bool:
+        """Return whether this snapshot contains all databases of the other one, and can therefore replace it."""
+        if self.complete or other.complete:
+            return self.complete
+        return {database.name for database in other.databases} <= {database.name for database in self.databases}
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    """Return the bytes of a manifest.
+
+    Raises:
+        SnapshotTooLarge: it names more packs than readers accept.
+        SnapshotUnreadable: readers would refuse a value.
+    """
+    data = seal_json(manifest)
+    if len(data) > MAX_SEALED_BYTES:
+        raise SnapshotTooLarge(object="manifest", size=len(data), limit=MAX_SEALED_BYTES)
+    try:
+        decode_manifest(data)
+    except MalformedObject as error:
+        raise SnapshotUnreadable(object="manifest", detail=error) from error
+    return data
+
+
+def encode_withdrawal(snapshot_id: str, reason: str) -> bytes:
+    """Return the object that takes the name of a manifest, so that the snapshot can never be published."""
+    return seal_json({"format": FORMAT_VERSION, "withdrawn": snapshot_id, "why": reason})
+
+
+def is_withdrawal(data: bytes) -> bool:
+    """Return whether an object with the name of a manifest is a withdrawal."""
+    try:
+        return "withdrawn" in unseal_json(data)
+    except MalformedObject:
+        return False
+
+
+def decode_manifest(data: bytes) -> Manifest:
+    """Return the manifest in an object.
+
+    Raises:
+        MalformedObject: the object was changed, or the version of its format is unknown.
+    """
+    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION)
+    if not is_snapshot_id(manifest.snapshot_id):
+        raise MalformedObject(f"`{manifest.snapshot_id}` is not the id of a snapshot")
+    return manifest

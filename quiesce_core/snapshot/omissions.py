@@ -1,0 +1,36 @@
+"""Describes the replicated state that a snapshot lacks. See docs/formats/snapshot.md, "Replicated state"."""
+
+from __future__ import annotations
+
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
+
+# No snapshot has this state. The format page uses the same keys.
+NEVER_INCLUDED = {
+    "users": "users, with their passwords and tokens. Create them again: quiesce users create",
+    "audit": "the audit log",
+    "sessions": "client sessions. Clients connect again",
+    "cluster": "members, lease, level and log time. The new cluster has its own",
+    "system": "past jobs, drills and policy runs, and decisions about snapshots of other clusters (database `system`)",
+}
+
+
+def describe_omissions(manifest: Manifest) -> list[str]:
+    """Return what this snapshot lacks in addition to NEVER_INCLUDED, as one text for each item."""
+    source = manifest.source
+    texts = []
+    if source is None:
+        texts.append("indexes that were being built or had failed, if any. Version 0.2.0 did not record their names")
+    else:
+        for index in source.unbuilt_indexes:
+            reason = "its build had failed" if index.failed else "it was being built"
+            texts.append(f"index `{index.name}` of database `{index.database}`: {reason}. Create it again")
+        if (unnamed := source.unbuilt_index_count - len(source.unbuilt_indexes)) > 0:
+            texts.append(f"{unnamed:,} more indexes that were not built")
+    if source is None or source.level < FULL_STATE_LEVEL:
+        below = f"below cluster level {FULL_STATE_LEVEL}"
+        texts += [
+            f"ids of dropped record clusters ({below}). An old link may lead to a record of a new class",
+            f"owners of DICTIONARY keys ({below}). If records share a key, the highest record id gets it",
+        ]
+    return texts

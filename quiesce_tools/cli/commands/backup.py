@@ -1,0 +1,278 @@
+"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+
+import click
+
+from quiesce.client import BlockingBackups, BlockingSnapshots
+from quiesce.errors import NodesDiverged, Unavailable
+from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobState
+from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
+from quiesce_tools.cli.formatting import (
+    ProgressPrinter,
+    build_snapshot_properties,
+    format_diverged_nodes,
+    format_drain_decision,
+    format_job,
+    format_job_problems,
+    format_properties,
+)
+from quiesce_tools.cli.options import (
+    DRAIN_HELP,
+    DRAIN_MODES,
+    DURATION,
+    LATENCY_BUDGET,
+    LEASE_HELP,
+    NAMED_REPOSITORY,
+    SIZE,
+    TIMEOUT_S,
+    MutatingCommand,
+    coordinator_option,
+)
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import format_job_state, job_to_json, summary_to_json
+
+
+@click.command(name="backup", cls=MutatingCommand)
+@click.option(
+    "--repository",
+    type=NAMED_REPOSITORY,
+    metavar="NAME",
+    help="Target: a repository of the coordinator (see its configuration).",
+)
+@click.option(
+    "--node",
+    "node_id",
+    shell_complete=complete_nodes,
+    type=click.IntRange(min=1),
+    metavar="ID",
+    help="Replica to back up (default: the coordinator chooses).",
+)
+@click.option(
+    "--database",
+    "databases",
+    shell_complete=complete_databases,
+    multiple=True,
+    metavar="NAME",
+    help="Back up only this database. Repeatable.",
+)
+@click.option("--lease", "lease_ms", type=DURATION, help=LEASE_HELP)
+@click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M.")
+@click.option(
+    "--latency-budget",
+    "latency_budget_ms",
+    type=LATENCY_BUDGET,
+    help="Slow down if the p99 latency of client calls exceeds this.",
+)
+@click.option(
+    "--drain",
+    type=click.Choice(DRAIN_MODES),
+    default="auto",
+    show_default=True,
+    help=DRAIN_HELP,
+)
+@click.option("--create-repository", is_flag=True, help="Create a lost plain repository again, with its locks.")
+@click.option("--dry-run", is_flag=True, help="Only show which replica would be used, and why.")
+@click.option("--detach", is_flag=True, help="Do not wait for the end. Use `quiesce jobs watch` to follow the backup.")
+@coordinator_option
+@pass_output
+def run_backup(
+    output: Output,
+    repository: str | None,
+    node_id: int | None,
+    databases: tuple[str, ...],
+    lease_ms: int | None,
+    rate_limit: int | None,
+    latency_budget_ms: int | None,
+    drain: str,
+    create_repository: bool,
+    dry_run: bool,
+    detach: bool,
+    coordinator: str,
+) -> None:
+    """Take a snapshot of one replica while the cluster serves.
+
+    $ quiesce backup --rate-limit 50M
+
+    The replica is drained, read at one log position, and returned to service. If no replica can be drained, because a
+    node is down or the cluster has only one, the backup reads a serving replica at low priority. The backup continues
+    after Ctrl-C. `quiesce jobs` shows it.
+    """
+    drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
+    with BlockingBackups(coordinator) as backups:
+        if dry_run:
+            preview_backup(output, backups, databases, node_id or 0, drain_mode)
+            return
+        responses = backups.create(
+            repository=repository or "",
+            databases=databases,
+            node_id=node_id or 0,
+            lease_ms=lease_ms or 0,
+            rate_limit=rate_limit or 0,
+            latency_budget_ms=latency_budget_ms or 0,
+            drain=drain_mode,
+            create_repository=create_repository,
+        )
+        if detach:
+            job = next(responses).job
+            output.print_result(
+                job_to_json(job), f"Backup {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
+            )
+            return
+        follow_backup(output, coordinator, responses)
+
+
+def preview_backup(
+    output: Output, backups: BlockingBackups, databases: Sequence[str], node_id: int, drain: Drain.ValueType
+) -> None:
+    """Show which replica a backup would read now, whether it would drain that replica, and why."""
+    candidates = backups.preview(databases=databases, node_id=node_id, drain=drain)
+    rows = [
+        (str(candidate.node_id), "used" if rank == 0 else _format_eligibility(candidate), candidate.why)
+        for rank, candidate in enumerate(candidates)
+    ]
+    candidates_json = [
+        {"node_id": candidate.node_id, "eligible": candidate.eligible, "leads": candidate.leads, "why": candidate.why}
+        for candidate in candidates
+    ]
+    selected = candidates[0]
+    summary = {"node_id": selected.node_id, "drained": selected.drained, "drained_why": selected.drained_why}
+    output.print_table(["node", "choice", "reason"], rows, {**summary, "candidates": candidates_json})
+    if not output.json:
+        output.print_message(f"Drained: {format_drain_decision(selected.drained, selected.drained_why)}")
+
+
+def _format_eligibility(candidate: BackupCandidate) -> str:
+    return "next" if candidate.eligible else "not eligible"
+
+
+def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress]) -> None:
+    """Show a job until it ends, and then its snapshot.
+
+    Raises:
+        NodesDiverged: the snapshot is published, but a node had other records than the snapshot at its log position.
+    """
+    stack = ExitStack()
+    printer = ProgressPrinter(output, stack)
+    try:
+        with stack:
+            for response in responses:
+                printer.print_progress(response)
+    except KeyboardInterrupt:
+        if printer.job.id:
+            output.print_message(f"The backup continues. Follow it with: quiesce jobs watch {printer.job.id}")
+        raise
+    except Unavailable:
+        if printer.job.id:
+            output.print_message(
+                "The coordinator does not answer. When it is back, follow the backup with: "
+                f"quiesce jobs watch {printer.job.id}"
+            )
+        raise
+    job = printer.job
+    if job.reread_why:
+        output.print_message(
+            f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_why}. "
+            "This snapshot is right. See docs/guide/verification.md."
+        )
+    with BlockingSnapshots(coordinator) as snapshots:
+        details = snapshots.get(job.snapshot_id, repository=job.repository)
+    output.print_result(
+        {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
+        format_properties(build_snapshot_properties(details.summary)),
+    )
+    if job.diverged_nodes:
+        raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
+
+
+@click.group(name="jobs", invoke_without_command=True)
+@coordinator_option
+@click.pass_context
+def jobs_group(ctx: click.Context, coordinator: str) -> None:
+    """List, show, watch and cancel backups. Without a subcommand: list.
+
+    $ quiesce jobs
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_jobs, coordinator=coordinator)
+
+
+@jobs_group.command(name="list")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    metavar="COUNT",
+    default=20,
+    show_default=True,
+    help="Maximum number of backups.",
+)
+@coordinator_option
+@pass_output
+def list_jobs(output: Output, limit: int, coordinator: str) -> None:
+    """List the backups, the latest first.
+
+    $ quiesce jobs list --limit 5
+    """
+    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+        jobs = backups.list(limit=limit)
+    rows = [
+        [
+            job.id,
+            _format_job_state(job),
+            output.format_past_time(job.started_ms),
+            job.step,
+            str(job.node_id or "-"),
+            format_job_problems(job) or "-",
+        ]
+        for job in jobs
+    ]
+    columns = ("id", "state", "started", "step", "node", "error")
+    output.print_table(columns, rows, {"jobs": [job_to_json(job) for job in jobs]}, wide=["step", "node"])
+
+
+def _format_job_state(job: Job) -> str:
+    return f"running: {job.step}" if job.state == JobState.JOB_STATE_RUNNING else format_job_state(job)
+
+
+@jobs_group.command("show")
+@click.argument("job_id", shell_complete=complete_jobs)
+@coordinator_option
+@pass_output
+def show_job(output: Output, job_id: str, coordinator: str) -> None:
+    """Show a backup: its state, and each step with its time.
+
+    $ quiesce jobs show job-20261218T183000Z-3fa9c1
+    """
+    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+        job = backups.get(job_id)
+    output.print_result(job_to_json(job), format_job(job))
+
+
+@jobs_group.command("watch")
+@click.argument("job_id", shell_complete=complete_jobs)
+@coordinator_option
+@pass_output
+def watch_job(output: Output, job_id: str, coordinator: str) -> None:
+    """Follow a backup to its end.
+
+    $ quiesce jobs watch job-20261218T183000Z-3fa9c1
+    """
+    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+        follow_backup(output, coordinator, backups.watch(job_id))
+
+
+@jobs_group.command("cancel", cls=MutatingCommand)
+@click.argument("job_id", shell_complete=complete_jobs)
+@coordinator_option
+@pass_output
+def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
+    """Cancel a backup. Its replica returns to service.
+
+    $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
+    """
+    with BlockingBackups(coordinator) as backups:
+        job = backups.cancel(job_id)
+    output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")

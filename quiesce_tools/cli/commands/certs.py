@@ -1,0 +1,119 @@
+"""quiesce certs: a private certificate authority for the daemons of a cluster."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from quiesce.rpc.tls import CERTIFICATE
+from quiesce.text import format_amount
+from quiesce_core.server.certificates import (
+    add_authority,
+    create_authority,
+    issue_certificate,
+    read_certificate_info,
+    remove_old_authority,
+)
+from quiesce_tools.cli.options import DIRECTORY
+from quiesce_tools.cli.output import Output, pass_output
+
+_authority_directory_option = click.option(
+    "--directory", type=DIRECTORY, default="certs", show_default=True, help="Directory of the certificate authority."
+)
+
+
+@click.group(name="certs")
+def certs_group() -> None:
+    """Create the certificates of a cluster, if you have no certificate authority.
+
+    $ quiesce certs init
+    """
+
+
+@certs_group.command("init")
+@_authority_directory_option
+@pass_output
+def init_authority(output: Output, directory: Path) -> None:
+    """Create a certificate authority.
+
+    $ quiesce certs init --directory certs
+
+    Anyone who has its key, ca.key, can join the cluster. Keep it away from the machines of the cluster.
+    """
+    path = create_authority(directory)
+    output.print_result({"authority": str(path)}, f"Certificate authority {path} created. Keep its key secret.")
+
+
+@certs_group.command(name="issue")
+@click.argument("names", nargs=-1, required=True, metavar="NAME…")
+@_authority_directory_option
+@click.option("--days", type=click.IntRange(min=1), default=365, show_default=True, help="Time until it expires.")
+@click.option("--host", "hosts", multiple=True, help="Further DNS name, for clients that check the address.")
+@pass_output
+def issue_daemon_certificates(
+    output: Output, names: tuple[str, ...], directory: Path, days: int, hosts: tuple[str, ...]
+) -> None:
+    """Issue certificates for nodes and coordinators, or renew them.
+
+    $ quiesce certs issue node-1 node-2 node-3 coordinator
+
+    Copy each directory to its machine, and set `certificates` in the configuration of the daemon to its path. A running
+    daemon uses a renewed certificate for new connections.
+    """
+    for name in names:
+        certificate = issue_certificate(directory, name, directory / name, days=days, hosts=hosts)
+        output.print_item(
+            "certificate",
+            {
+                "name": name,
+                "directory": str(directory / name),
+                "expires_ms": int(certificate.expires.timestamp() * 1000),
+            },
+            f"{directory / name}: valid until {certificate.expires:%Y-%m-%d}",
+        )
+
+
+@certs_group.command("rotate")
+@_authority_directory_option
+@click.option("--finish", is_flag=True, help="Remove the old authority, after all certificates are replaced.")
+@pass_output
+def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
+    """Replace the certificate authority while the cluster serves.
+
+    $ quiesce certs rotate
+
+    From now on, ca.crt contains the old authority and a new one, which issues all certificates. Copy ca.crt to all
+    daemons and clients. Then issue the certificates of all daemons again, and copy them. At the end, run this command
+    with --finish, and copy ca.crt again.
+    """
+    path = remove_old_authority(directory) if finish else add_authority(directory)
+    text = "contains only the new authority" if finish else "contains the old authority and a new one"
+    output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
+
+
+@certs_group.command("show")
+@click.argument("path", type=click.Path(path_type=Path))
+@pass_output
+def show_certificate(output: Output, path: Path) -> None:
+    """Show a certificate: a file, or the directory of a daemon.
+
+    $ quiesce certs show certs/node-1
+    """
+    certificate = read_certificate_info(path / CERTIFICATE if path.is_dir() else path)
+    remaining_days, expires = (certificate.expires - datetime.now(UTC)).days, f"{certificate.expires:%Y-%m-%d}"
+    output.print_result(
+        {
+            "name": certificate.name,
+            "dns_names": list(certificate.dns_names),
+            "issuer": certificate.issuer,
+            "expires_ms": int(certificate.expires.timestamp() * 1000),
+        },
+        f"{certificate.name}, issued by {certificate.issuer}: "
+        + (
+            f"valid until {expires}, {format_amount(remaining_days, 'days')}"
+            if remaining_days >= 0
+            else f"expired {expires}"
+        ),
+    )

@@ -1,0 +1,160 @@
+"""The command `quiesce check`: checks whether the disk of a stopped node still holds what was written to it."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quiesce.text import format_amount, format_size
+from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
+
+if TYPE_CHECKING:
+    from nodes.offline.check import DirectoryCheckResult
+
+
+@click.command("check")
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--quick", is_flag=True, help="Do not check records and indexes.")
+@click.option("--extent", is_flag=True, help="Also print the content id, records and links that a snapshot would have.")
+@pass_output
+def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> int:
+    """Check DIRECTORY, the data of a stopped node. The command changes nothing in it.
+
+    $ quiesce check node-1
+
+    Reads and compares the identity, the Raft log, the store and the checkpoints. It prints what it read,
+    the end of the log, and all damage. The exit code is 0 without damage, and 8 if there is some.
+    """
+    from nodes.data_directory import IDENTITY_FILE, DataDirectory
+    from nodes.offline.check import check_data_directory
+    from quiesce.errors import ExitCode, FileUnusable
+
+    data = DataDirectory(directory.expanduser().absolute())
+    # Check this first, to avoid creating a lock file in an unrelated directory.
+    if not (data.path / IDENTITY_FILE).exists():
+        raise FileUnusable(file=data.path, detail="it is not the data directory of a node")
+    data.lock()
+    try:
+        with output.show_progress("Check", unit="entries") as bar:
+            result = check_data_directory(data, deep=not quick, progress=_ProgressAdapter(bar), extent=extent)
+    finally:
+        data.unlock()
+    output.print_result(_result_to_json(result), "\n".join(_format_result_lines(result)))
+    return ExitCode.DAMAGED if result.findings.count else ExitCode.SUCCESS
+
+
+class _ProgressAdapter:
+    def __init__(self, bar: ProgressDisplay) -> None:
+        self._bar = bar
+        self._done = 0
+
+    def __call__(self, done: int, total: int | None) -> None:
+        self._done += done
+        # RocksDB's estimate may be too low.
+        self._bar.update(self._done, max(total or 0, self._done))
+
+
+def _result_to_json(result: DirectoryCheckResult) -> dict[str, Any]:
+    identity, log, findings = result.identity, result.log, result.findings
+    members = result.membership
+    return {
+        "data": str(result.path),
+        "sound": findings.count == 0,
+        "node_id": identity.node_id if identity else None,
+        "cluster_id": identity.cluster_id if identity else None,
+        "cluster_name": identity.lineage.name if identity else None,
+        "last_index": log.last[0] if log.last else None,
+        "last_term": log.last[1] if log.last else None,
+        "commit_index": log.commit,
+        "term": log.term,
+        "vote": log.vote,
+        "base_index": log.base[0] if log.base else None,
+        "applied_index": result.applied[0] if result.applied else None,
+        "applied_term": result.applied[1] if result.applied else None,
+        "members": {str(node.node_id): node.address for node in members.nodes} if members else None,
+        "removed": identity.removed if identity else None,
+        "examined": {
+            "deep": result.deep,
+            "segments": log.segments,
+            "log_records": log.records,
+            "log_entries": log.entries,
+            "log_bytes": log.size,
+            "tables": result.files.tables,
+            "table_bytes": result.files.bytes,
+            **{name: getattr(result.content, name) for name in result.content.__slots__},
+            "checkpoints": result.checkpoints,
+        },
+        "extent": asdict(result.extent) if result.extent else None,
+        "findings": [
+            {
+                "reason": finding.error.reason(),
+                "where": finding.location,
+                "byte": finding.byte,
+                "detail": finding.detail,
+            }
+            for finding in findings.listed
+        ],
+        "findings_count": findings.count,
+        "notes": findings.notes,
+    }
+
+
+def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
+    log, content, findings = result.log, result.content, result.findings
+    lines = [_format_node_identity(result)]
+    lines.append(
+        f"Log: {format_amount(log.segments, 'segments')}, {format_amount(log.records, 'records')}, "
+        f"{format_amount(log.entries, 'entries')}, {format_size(log.size)}."
+    )
+    if log.last and log.base:
+        lines.append(
+            f"  It ends at index {log.last[0]}, term {log.last[1]}; begins after {log.base[0]}; committed at least "
+            f"up to {log.commit}; term {log.term}, vote for {log.vote or 'no node'}."
+        )
+    files = result.files
+    lines.append(f"Store: {format_amount(files.tables, 'tables')}, {format_size(files.bytes)}.")
+    if result.applied is not None:
+        lines.append(f"  Applied log: up to index {result.applied[0]}, term {result.applied[1]}.")
+    if result.deep:
+        lines.append(
+            f"  {format_amount(content.databases, 'databases')}, {format_amount(content.records, 'records')}, "
+            f"{format_amount(content.entries, 'index entries')}, {format_amount(content.pages, 'pages')}, "
+            f"{format_amount(content.sessions, 'sessions')} with {format_amount(content.outcomes, 'outcomes')}."
+        )
+    else:
+        lines.append("  Its records and indexes were not read.")
+    if result.extent is not None:
+        lines.append(f"Content id: {result.extent.content_id}.")
+        lines += [
+            f"  {database.name}: {format_amount(database.records, 'records')}, {format_amount(database.links, 'resolved links')}, "
+            f"{database.dangling_links:,} dangling."
+            for database in result.extent.databases
+        ]
+    if result.checkpoints:
+        lines.append(f"Checkpoints: {', '.join(map(str, result.checkpoints))}.")
+    lines += [f"Note: {note}" for note in findings.notes]
+    lines += [f"DAMAGED: {finding.to_text()}" for finding in findings.listed]
+    if findings.count > len(findings.listed):
+        lines.append(f"DAMAGED: {findings.count - len(findings.listed)} more like these")
+    if not findings.count:
+        lines.append("No damage found.")
+    else:
+        lines.append(
+            "Do not start this node again. Replace it: `quiesce nodes remove`, then `quiesce nodes add` with a new id "
+            "and an empty directory."
+        )
+    return lines
+
+
+def _format_node_identity(result: DirectoryCheckResult) -> str:
+    identity = result.identity
+    if identity is None:
+        return f"{result.path}: the identity cannot be read."
+    members = ""
+    if result.membership is not None:
+        members = f" of {', '.join(f'{node.node_id}={node.address}' for node in result.membership.nodes)}"
+    removed = "; it was removed" if identity.removed else ""
+    return f"Node {identity.node_id}{members}, cluster {identity.lineage.name}{removed}, in {result.path}."

@@ -1,0 +1,39 @@
+"""The command `quiesce coordinator`. It imports the daemon late, so that `quiesce --help` is quick."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Any
+
+import click
+
+from coordinator.config import KEYS, parse_coordinator_config
+from quiesce_core.daemon import speed_up_imports
+from quiesce_core.daemon.configuration import add_config_options
+from quiesce_tools.cli.options import DaemonCommand
+
+_NICE = 10
+
+
+@click.command(
+    "coordinator",
+    cls=DaemonCommand,
+    parse_config=parse_coordinator_config,
+    context_settings={"auto_envvar_prefix": "QUIESCE_COORDINATOR"},
+)
+@add_config_options(KEYS)
+def start_coordinator(**values: Any) -> None:
+    """Run a coordinator, which manages backups, drills, imports and exports.
+
+    $ quiesce coordinator --cluster 10.0.0.1:7101 --repository /backups
+    """
+    settings = parse_coordinator_config(values)
+    with speed_up_imports():
+        from coordinator.daemon import serve
+        from quiesce_core.daemon.process import configure_logs, run_daemon_process
+
+    # On a machine with a node, the node's clients come first. The child processes inherit this.
+    os.nice(_NICE)
+    configure_logs(log_format=settings.log_format, level=settings.log_level)
+    run_daemon_process(partial(serve, settings), settings.certificates)

@@ -1,0 +1,132 @@
+"""quiesce doctor: finds frequent mistakes in a cluster and on its hosts, and says what to do."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from quiesce.addresses import to_client_address
+from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration, Unavailable
+from quiesce.rpc.tls import use_certificates
+from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Severity, run_checks
+from quiesce_tools.cli.doctor.cluster import (
+    CLUSTER_CHECKS,
+    ClusterView,
+    check_coordinator,
+    check_policies,
+    check_repositories,
+    fetch_cluster_view,
+)
+from quiesce_tools.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
+from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option
+from quiesce_tools.cli.output import Output, pass_output
+
+config_option = click.option(
+    "--config",
+    "files",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Also examine this machine, for the daemon with this configuration. Can be repeated.",
+)
+
+
+class DoctorReport(NamedTuple):
+    """The findings, and the answers and configurations that were examined."""
+
+    findings: Sequence[Diagnosis]
+    daemons: Sequence[HostedDaemon]
+    view: ClusterView
+
+
+@click.command(name="doctor")
+@config_option
+@cluster_option
+@coordinator_option
+@pass_output
+@click.pass_context
+def run_doctor(ctx: click.Context, output: Output, files: Sequence[Path], cluster: str, coordinator: str) -> int:
+    """Find frequent mistakes in a cluster and on its machines, and say what to do. It changes nothing.
+
+    $ quiesce doctor
+
+    On the machine of a daemon, --config also examines ports, clock, limits, disk, certificate and permissions, also
+    before the first start. Run it as root or as the user of the daemon. The exit code is 0 without errors, and 9 if
+    there are some.
+    """
+    findings = run_all_checks(ctx, files, cluster, coordinator).findings
+    counts = {severity: sum(finding.severity is severity for finding in findings) for severity in Severity}
+    errors, warnings = counts[Severity.ERROR], counts[Severity.WARNING]
+    json_form = {"errors": errors, "warnings": warnings, "checks": [asdict(finding) for finding in findings]}
+    output.print_result(json_form, format_findings(findings))
+    return ExitCode.ATTENTION if errors else ExitCode.SUCCESS
+
+
+def format_findings(findings: Iterable[Diagnosis]) -> str:
+    """Return one line for each finding, and the remedy below each problem."""
+    lines = []
+    for finding in findings:
+        lines.append(f"{finding.severity:<8} {finding.check:<17} {finding.text.rstrip('.')}.")
+        if finding.remedy:
+            lines.append(f"{'':26} -> {finding.remedy}")
+    return "\n".join(lines)
+
+
+def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: str, coordinator: str) -> DoctorReport:
+    """Run all checks. With configuration files, the daemons' own certificates and addresses are used."""
+    daemons, findings = [], []
+    for file in config_files:
+        try:
+            daemons.append(read_daemon_config(file, _load_daemon_commands(ctx)))
+        except InvalidConfiguration as error:
+            problem, remedy = error.fields["detail"], "Correct the file: docs/guide/node.md"
+            findings.append(Diagnosis("configuration", Severity.ERROR, problem, remedy))
+    if config_files and not findings:
+        findings.append(
+            Diagnosis("configuration", Severity.OK, f"{', '.join(map(str, config_files))}: no mistake found")
+        )
+    if daemons:
+        with contextlib.suppress(FileUnusable):
+            # A check reports unusable certificates.
+            for directory in {daemon.certificates for daemon in daemons if daemon.certificates is not None}:
+                use_certificates(directory)
+        findings += run_checks(HOST_CHECKS, daemons)
+        local_addresses = [to_client_address(daemon.listen) for daemon in daemons if daemon.node_id]
+        cluster = ",".join(
+            dict.fromkeys(
+                [*local_addresses, *(to_client_address(node) for daemon in daemons for node in daemon.peer_addresses)]
+            )
+        )
+        coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
+    view = asyncio.run(fetch_cluster_view(cluster, coordinator))
+    checks: Sequence[DoctorCheck] = CLUSTER_CHECKS if view.error is None else CLUSTER_CHECKS[:1]
+    if view.error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
+        checks, remedy = (), "Before the first start, this is normal: start the nodes."
+        findings.append(Diagnosis("members", Severity.WARNING, "No node of the cluster answers", remedy))
+    elif isinstance(view.policies, Unavailable) and daemons and all(daemon.node_id for daemon in daemons):
+        # The configuration of a node does not say where the coordinators are.
+        checks = tuple(
+            check
+            for check in checks
+            if check.find_problems not in (check_coordinator, check_policies, check_repositories)
+        )
+        remedy = "If it runs on another machine, give its address with --coordinator."
+        findings.append(Diagnosis("coordinator", Severity.WARNING, f"No coordinator answers at {coordinator}", remedy))
+    findings += run_checks(checks, view)
+    return DoctorReport(findings, daemons, view)
+
+
+def _load_daemon_commands(ctx: click.Context) -> dict[str, DaemonCommand]:
+    """Return the commands that run the daemons. They are plug-ins, which this package does not import."""
+    root = ctx.find_root().command
+    assert isinstance(root, click.Group)  # noqa: S101 - for type checkers
+    commands = {name: root.get_command(ctx, name) for name in ("node", "coordinator")}
+    return {
+        name: daemon_command for name, daemon_command in commands.items() if isinstance(daemon_command, DaemonCommand)
+    }

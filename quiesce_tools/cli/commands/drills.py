@@ -1,0 +1,178 @@
+"""quiesce drills."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import click
+
+from quiesce.client import BlockingDrills
+from quiesce.text import format_duration, format_size, format_time
+from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
+from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.commands.snapshots import resolve_snapshot_id
+from quiesce_tools.cli.completion import complete_policies, complete_snapshots
+from quiesce_tools.cli.formatting import format_properties, show_restore_progress
+from quiesce_tools.cli.options import (
+    NAMED_REPOSITORY,
+    TIMEOUT_S,
+    MutatingCommand,
+    add_cluster_id_option,
+    coordinator_option,
+)
+from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.json_forms import fields_to_json
+
+
+@click.group(name="drills", invoke_without_command=True)
+@coordinator_option
+@click.pass_context
+def drills_group(ctx: click.Context, coordinator: str) -> None:
+    """Test that snapshots can be restored. Without a subcommand: list.
+
+    $ quiesce drills
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_drills, coordinator=coordinator)
+
+
+@drills_group.command("run", cls=MutatingCommand)
+@click.argument("snapshot_id", shell_complete=complete_snapshots, metavar="[SNAPSHOT]", default="")
+@click.option(
+    "--policy",
+    shell_complete=complete_policies,
+    default="",
+    metavar="NAME",
+    help="Use the newest snapshot of this policy. The result counts for the policy.",
+)
+@click.option(
+    "--repository",
+    type=NAMED_REPOSITORY,
+    metavar="NAME",
+    help="Repository of the snapshot (default: the coordinator's default).",
+)
+@add_cluster_id_option
+@coordinator_option
+@pass_output
+def run_drill(
+    output: Output, snapshot_id: str, policy: str, repository: str | None, cluster_id: str, coordinator: str
+) -> None:
+    """Restore SNAPSHOT, or the newest one, and check it.
+
+    $ quiesce drills run --policy nightly
+
+    The drill restores the snapshot into a temporary node on the coordinator's machine, starts the node, and counts its
+    records. Then it stops the node, and compares the indexes with the records, and the content id with that of the
+    snapshot. At the end it deletes the node. The drill continues after Ctrl-C.
+    """
+    if policy and (snapshot_id or repository or cluster_id):
+        raise click.UsageError("Give a policy or a snapshot, not both.")
+    resolved_id = (
+        "" if policy else resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
+    )
+    report = DrillReport()
+    with BlockingDrills(coordinator, timeout_s=TIMEOUT_S) as drills, ExitStack() as stack:
+        printer = _DrillProgressPrinter(output, stack)
+        responses = drills.run(resolved_id, repository=repository or "", policy=policy)
+        try:
+            for response in responses:
+                report = response.drill
+                printer.print_progress(response)
+        except KeyboardInterrupt:
+            if report.id:
+                output.print_message(f"Drill {report.id} continues. See its result with: quiesce drills")
+            raise
+    output.print_result(drill_to_json(report), _format_drill_report(report))
+
+
+@drills_group.command(name="list")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 200),
+    metavar="COUNT",
+    default=20,
+    show_default=True,
+    help="Maximum number of drills.",
+)
+@coordinator_option
+@pass_output
+def list_drills(output: Output, limit: int, coordinator: str) -> None:
+    """List the drills, the latest first.
+
+    $ quiesce drills list --limit 5
+    """
+    with BlockingDrills(coordinator, timeout_s=TIMEOUT_S) as drills:
+        reports = drills.list(limit=limit)
+    rows = [
+        [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms), _format_drill_duration(report), report.records, report.id,
+         report.error_message or "-"]
+        for report in reports
+    ]  # fmt: skip
+    columns = ("snapshot", "outcome", "started", ">duration", ">records", "id", "error")
+    output.print_table(
+        columns, rows, {"drills": [drill_to_json(report) for report in reports]}, wide=["duration", "records", "id"]
+    )
+
+
+def get_outcome_name(drill: DrillReport) -> str:
+    """Return `running`, `verified`, `failed` or `interrupted`."""
+    return str(fields_to_json(drill, "outcome")["outcome"])
+
+
+def format_outcome(drill: DrillReport) -> str:
+    """Return the outcome of a drill, or its current step."""
+    name = get_outcome_name(drill)
+    return f"{name}: {drill.step}" if name == "running" else name
+
+
+def drill_to_json(drill: DrillReport) -> dict[str, Any]:
+    """Return a drill in its JSON form."""
+    json_form = fields_to_json(
+        drill, "id", "outcome", "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms", "records",
+        "bytes_raw", "index_entries", "links", "dangling_links",
+    )  # fmt: skip
+    json_form["parts_ms"] = {part.step: part.took_ms for part in drill.parts}
+    if drill.error_reason:
+        json_form["error"] = {"reason": drill.error_reason, "message": drill.error_message}
+    return json_form
+
+
+def _format_drill_duration(drill: DrillReport) -> str:
+    return format_duration((drill.ended_ms - drill.started_ms) / 1000) if drill.ended_ms else "-"
+
+
+def _format_drill_report(drill: DrillReport) -> str:
+    lines = {
+        "Snapshot": f"{drill.snapshot_id}, in {drill.repository}",
+        "Verified": f"{format_time(drill.ended_ms)}, in {_format_drill_duration(drill)}",
+        "Took": ", ".join(f"{part.step} {format_duration(part.took_ms / 1000)}" for part in drill.parts),
+        "Records": f"{drill.records:,}, {format_size(drill.bytes_raw)}",
+        "Index entries": f"{drill.index_entries:,}",
+        "Links": f"{drill.links:,} resolved, {drill.dangling_links:,} dangling, as in the cluster",
+    }
+    return format_properties(lines)
+
+
+class _DrillProgressPrinter:
+    """Prints each step of a drill once, and shows a progress bar if the step counts its work."""
+
+    def __init__(self, output: Output, stack: ExitStack) -> None:
+        self._output = output
+        self._step = ""
+        self._progress = StagedProgress(output, stack)
+
+    def print_progress(self, response: DrillProgress) -> None:
+        drill = response.drill
+        if drill.step != self._step:
+            self._progress.close()
+            if not self._step:
+                self._output.print_message(f"Drill {drill.id}", drill_id=drill.id)
+            self._step = drill.step
+            self._output.print_message(
+                f"  {drill.step}", drill_id=drill.id, **fields_to_json(drill, "step", "snapshot_id")
+            )
+        if response.HasField("restore"):
+            show_restore_progress(self._progress, response.restore)
+        elif response.done:
+            self._progress.show_stage("Check", response.done, response.total or None, "entries")

@@ -1,0 +1,224 @@
+"""quiesce export."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import IO, Any
+
+import click
+
+from quiesce.client import AsyncClient
+from quiesce.client.blocking import run_coroutine
+from quiesce.errors import InvalidOption
+from quiesce.text import format_amount, format_size
+from quiesce_core.orientdb import (
+    ExportOptions,
+    ExportProgress,
+    ExportReport,
+    build_export_path,
+    export_database,
+    parse_export_options,
+)
+from quiesce_core.orientdb.exporter import ExportClient
+from quiesce_core.orientdb.options import SECTIONS, parse_name_list
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.reader import SnapshotContents
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_tools.cli.completion import complete_databases, complete_files
+from quiesce_tools.cli.options import (
+    LONG_TIMEOUT_S,
+    REPOSITORY,
+    AdvancedOption,
+    add_cluster_id_option,
+    cluster_option,
+    skip_address_resolution,
+)
+from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
+
+_SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
+
+
+@click.command(name="export")
+@click.argument("name", shell_complete=complete_databases)
+@click.argument("file", required=False, default="", shell_complete=complete_files)
+@click.option("--only", metavar="SECTIONS", help=f"Export only these of {', '.join(_SECTIONS)}.")
+@click.option("--without", metavar="SECTIONS", help="Export all sections except these.")
+@add_option_flags(ExportOptions)
+@click.option(
+    "--admin-password-file", type=click.File(), cls=AdvancedOption, metavar="FILE",
+    help="With --security: if the database has no users, add the user `admin` with the password in this file.",
+)  # fmt: skip
+@click.option("--plain", is_flag=True, help="Do not compress.")
+@click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
+@click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`. Needs --repository.")
+@click.option(
+    "--repository",
+    type=REPOSITORY,
+    is_eager=True,
+    callback=skip_address_resolution,
+    metavar="ADDRESS",
+    help="Repository of the snapshot. No cluster is needed.",
+)
+@add_cluster_id_option
+@cluster_option
+@pass_output
+def run_export(
+    output: Output,
+    /,
+    name: str,
+    file: str,
+    overwrite: bool,
+    cluster: str,
+    plain: bool,
+    snapshot: str | None,
+    repository: str | None,
+    cluster_id: str,
+    **flag_values: Any,
+) -> None:
+    """Export a database in OrientDB's export format.
+
+    $ quiesce export shop shop.json.gz
+
+    The file contains the database NAME as it was at one moment. Writes continue during the export. The default FILE is
+    NAME.json.gz. If FILE is `-`, the export goes to standard output.
+    """
+    if (snapshot is None) is not (repository is None):
+        raise click.UsageError("--snapshot and --repository belong together.")
+    if cluster_id and snapshot is None:
+        raise click.UsageError("--cluster-id needs --snapshot.")
+    options = build_export_options(**flag_values)
+    target: Path | int = build_export_path(file, name, gzip=not plain)
+    if file == "-":
+        if sys.stdout is None:
+            raise click.UsageError("Standard output is closed.")
+        target, file = sys.stdout.fileno(), "standard output"
+        if not plain and os.isatty(target):
+            raise click.UsageError("Compressed data is not written to a terminal. Use --plain, or redirect the output.")
+        output = output.redirect_to_stderr()
+    for ignored_option in options.without_effect:
+        output.print_message(f"No effect: {ignored_option}.")
+    with ExitStack() as stack:
+        printer = ExportProgressPrinter(output, stack, file or str(target), options)
+
+        async def export_from_source() -> ExportReport:
+            async with _open_export_source(cluster, snapshot, repository, cluster_id) as source:
+                return await export_database(
+                    source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=printer
+                )
+
+        report = run_coroutine(export_from_source())
+    output.print_message("Export of database completed.")
+    _print_export_report(output, report)
+
+
+@asynccontextmanager
+async def _open_export_source(
+    cluster: str, snapshot: str | None, repository: str | None, cluster_id: str
+) -> AsyncIterator[ExportClient]:
+    """Return what the export reads: the cluster, or a snapshot, which is not removed meanwhile."""
+    if snapshot is None or repository is None:
+        async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+            yield client
+        return
+    opened_repository = open_repository(repository)
+    manifest = opened_repository.find_snapshot(snapshot, cluster_id)
+    with pin_while_reading(
+        opened_repository, manifest.snapshot_id, "it is being exported", on_pin_failure=lambda _: None
+    ):
+        yield SnapshotContents(opened_repository, manifest)
+
+
+def build_export_options(
+    *,
+    options: str = "",
+    only: str | None = None,
+    without: str | None = None,
+    admin_password_file: IO[str] | None = None,
+    **flags: Any,
+) -> ExportOptions:
+    """Return the export options of a command line. Flags override options in OrientDB's syntax.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    export_options = apply_flags(parse_export_options(options), flags)
+    sections: dict[str, Any] = {}
+    if only is not None:
+        sections = dict.fromkeys(SECTIONS, False) | dict.fromkeys(_parse_sections("--only", only), True)
+    if without is not None:
+        sections |= dict.fromkeys(_parse_sections("--without", without), False)
+    if admin_password_file:
+        sections["admin_password"] = admin_password_file.read().rstrip("\r\n")
+    return replace(export_options, **sections)
+
+
+def _parse_sections(option: str, text: str) -> list[str]:
+    try:
+        names = parse_name_list(text.lower())
+    except ValueError as error:
+        raise InvalidOption(option=option, detail=error) from None
+    if unknown := sorted(names - set(_SECTIONS)):
+        raise InvalidOption(option=f"{option} {unknown[0]}", detail=f"the sections are {', '.join(_SECTIONS)}")
+    return [name.replace("-", "_") for name in names]
+
+
+def format_progress_dots(records: int) -> str:
+    """Return the dots that OrientDB prints for a record cluster: one for each tenth of its records, none up to ten."""
+    step = records // 10
+    return "." * ((records + 1) // step - 1 // step) if records > 10 else ""
+
+
+class ExportProgressPrinter(ExportProgress):
+    """Prints the lines of OrientDB's manual, and shows a progress bar."""
+
+    def __init__(self, output: Output, stack: ExitStack, file: str, options: ExportOptions) -> None:
+        self._output = output
+        self._file = file
+        self._options = options
+        self._progress = StagedProgress(output, stack)
+        self._total_records = 0
+
+    def on_scan_started(self, records: int) -> None:
+        """Print the first lines."""
+        self._total_records = records
+        options = self._options
+        self._output.print_message(f"Exporting current database to: {self._file}...")
+        if not self._output.json:
+            self._output.print_message("")
+        # In OrientDB, the dictionary is a manual index.
+        parts = {"database info": options.info, "dictionary": options.manual_indexes, "schema": options.schema}
+        for part, exported in parts.items():
+            if exported:
+                self._output.print_message(f"Exporting {part}...OK")
+        if options.records:
+            self._output.print_message("Exporting clusters...")
+
+    def on_records_written(self, records: int) -> None:
+        """Move the progress bar. Without a terminal, the lines of OrientDB's manual are the progress."""
+        if self._output.animated:
+            self._progress.show_stage("Export", records, self._total_records, "records")
+
+    def on_cluster_done(self, name: str, records: int) -> None:
+        """Print the line about a finished record cluster."""
+        text = f"- Exporting cluster '{name}' (records={records}) -> {format_progress_dots(records)}OK"
+        self._output.print_message(text, cluster=name, records=records)
+
+
+def _print_export_report(output: Output, report: ExportReport) -> None:
+    json_form = asdict(report) | {"file": str(report.file.absolute()) if report.file else None}
+    summary = (
+        f"{format_amount(report.records, 'records')} as of log index {report.index}, "
+        f"{format_size(report.bytes_out)}, in {report.file or 'standard output'}"
+    )
+    lines = [summary]
+    if report.left_out:
+        by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report.left_out.items())
+        lines.append(f"Not exported: {format_amount(sum(report.left_out.values()), 'records')}, {by_cluster}.")
+    lines += [f"Note: {note}." for note in report.notes]
+    output.print_result(json_form, "\n".join(lines))

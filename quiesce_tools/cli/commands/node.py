@@ -1,0 +1,49 @@
+"""The command `quiesce node`, which runs a node daemon. It imports the daemon late: `quiesce --help` must be quick."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from typing import Any
+
+import click
+
+from nodes.config import KEYS, NodeConfig, parse_node_config
+from quiesce_core.daemon import speed_up_imports
+from quiesce_core.daemon.configuration import add_config_options
+from quiesce_tools.cli.options import DaemonCommand
+
+_SWITCH_INTERVAL_S = 0.0005
+
+
+@click.command(
+    "node",
+    cls=DaemonCommand,
+    parse_config=parse_node_config,
+    context_settings={"auto_envvar_prefix": "QUIESCE_NODE", "show_default": False},
+)
+@add_config_options(KEYS)
+def start_node(**values: Any) -> None:
+    """Run one node of a cluster until it is stopped.
+
+    $ quiesce node --config node.toml
+
+    A new node also needs --members and --cluster-id, or --join.
+    """
+    run_node(parse_node_config(values))
+
+
+def run_node(config: NodeConfig) -> None:
+    """Run the daemon in this process. It raises the errors of `run_daemon`."""
+    with speed_up_imports():
+        import uvloop
+
+        from nodes.daemon import run_daemon
+        from quiesce_core.daemon.process import configure_logs, run_daemon_process
+
+    configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)
+    # With a short interval, threads that scan or apply return the interpreter lock to the event loop sooner. With two
+    # scans running, this doubled the number of point reads and halved their p50 latency.
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    # An empty gRPC call costs about 140 µs of processor time with uvloop, and 230 µs with asyncio's own event loop.
+    run_daemon_process(partial(run_daemon, config), config.certificates, uvloop.new_event_loop)

@@ -1,0 +1,392 @@
+"""quiesce nodes: shows the nodes of a cluster, drains them, and changes the members."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from quiesce.addresses import parse_node_address
+from quiesce.client import Client
+from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
+from quiesce.text import clock_ms, escape_to_single_line, format_exact_duration, format_size, format_time
+from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce_tools.cli.completion import complete_nodes
+from quiesce_tools.cli.formatting import get_os_user_name
+from quiesce_tools.cli.options import DURATION, TIMEOUT_S, MutatingCommand, ParsedValue, add_yes_option, cluster_option
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import explain_blocked_level, fields_to_json, get_cluster_levels, is_certificate_expiring
+
+_node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
+
+
+@click.group(name="nodes", invoke_without_command=True)
+@cluster_option
+@click.pass_context
+def nodes_group(ctx: click.Context, cluster: str) -> None:
+    """Show, add, remove and drain nodes. Without a subcommand: list.
+
+    $ quiesce nodes
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_nodes, cluster=cluster)
+
+
+@nodes_group.command(name="list")
+@cluster_option
+@pass_output
+def list_nodes(output: Output, cluster: str) -> None:
+    """List the nodes and their states.
+
+    $ quiesce nodes list --output wide
+
+    LAG is the number of log entries that a node has not applied yet.
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        statuses, member_list = client.admin.statuses(), client.admin.members()
+    reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
+    commit_index = max((status.commit_index for status in reachable_statuses), default=0)
+    entries = [_node_to_json(member, status, commit_index) for member, status in statuses]
+    columns = ("id", "address", "role", "serving", ">lag", "version", ">log", ">free disk")
+    rows = [_build_node_row(entry) for entry in entries]
+    wide = ["log", "free disk"]
+    leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
+    level, supported = get_cluster_levels(statuses)
+    json_form = {
+        "cluster_id": member_list.cluster_id,
+        "cluster_name": member_list.cluster_name or member_list.cluster_id,
+        "ancestors": [ancestor.cluster_id for ancestor in member_list.ancestors],
+        "nodes": entries,
+        "removed": list(member_list.removed_node_ids),
+        "level": level.level,
+    }
+    output.print_table(columns, rows, json_form, wide=wide)
+    if not output.json:
+        if reason := explain_blocked_level(level, supported, (member.node_id for member, _ in statuses)):
+            output.print_message(reason)
+        for lease in leases.values():
+            owner, reason = escape_to_single_line(lease.owner), escape_to_single_line(lease.reason)
+            state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
+            output.print_message(f"Node {lease.node_id} {state} {owner}: {reason}")
+        for member, status in statuses:
+            if isinstance(status, QuiesceError):
+                output.print_message(f"Node {member.node_id} at {member.address} does not answer: {status}")
+            elif member.node_id in status.diverged_nodes:
+                output.print_message(f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md")
+            elif status.disk.full:
+                free, reserved = (format_size(size) for size in (status.disk.free_bytes, status.disk.reserve_bytes))
+                output.print_message(f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved.")
+            elif is_certificate_expiring(status, clock_ms()):
+                expires = format_time(status.certificate_expires_ms)
+                output.print_message(f"The certificate of node {member.node_id} expires at {expires}. Renew it.")
+
+
+@nodes_group.command(name="level", cls=MutatingCommand)
+@click.option(
+    "--hold/--rise", "hold", default=None, help="Hold the level, or let it rise again. Default: only show it."
+)
+@cluster_option
+@pass_output
+def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
+    """Show the level of the cluster, hold it, or let it rise.
+
+    $ quiesce nodes level --hold
+
+    The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
+    keep this possible, hold the level before the upgrade.
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        if hold is not None:
+            client.admin.hold_level(hold)
+        statuses = client.admin.statuses()
+    level, supported = get_cluster_levels(statuses)
+    highest = max(supported.values(), default=0)
+    rises = f", and rises to {highest} now" if highest > level.level else ""
+    output.print_result(
+        {"level": level.level, "held": level.held, "supported": supported},
+        explain_blocked_level(level, supported, (member.node_id for member, _ in statuses))
+        or f"The cluster has level {level.level}{rises}.",
+    )
+
+
+def _build_node_row(node_json: Mapping[str, Any]) -> list[object]:
+    head = [str(node_json[name]) for name in ("id", "address", "role", "serving")]
+    if "error" in node_json:
+        return [*head, "-", "-", "-", "-"]
+    sizes = [format_size(node_json[name]) for name in ("log_bytes", "disk_free_bytes")]
+    return [*head, node_json["lag"], node_json["version"], *sizes]
+
+
+def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
+    json_form = {"id": member.node_id, **fields_to_json(member, "address", "learner")}
+    if isinstance(status, QuiesceError):
+        return json_form | {"role": "?", "serving": "unreachable", "error": status.reason()}
+    json_form |= fields_to_json(status, "role", "serving", "applied_index", "term", "log_bytes")
+    if member.learner:
+        json_form["role"] = "learner"
+    return json_form | {
+        # The nodes answer one after another, so a later answer may be ahead of `commit_index`.
+        "lag": max(commit_index - status.applied_index, 0),
+        "disk_free_bytes": status.disk.free_bytes,
+        "disk_full": status.disk.full,
+        "version": status.version or "-",
+    }
+
+
+@nodes_group.command("drain", cls=MutatingCommand)
+@_node_id_argument
+@click.option(
+    "--for",
+    "ttl_ms",
+    type=DURATION,
+    required=True,
+    help="Duration of the lease, for example 10m. The node serves again after it.",
+)
+@click.option("--reason", default="maintenance", show_default=True, help="Reason, shown by `quiesce nodes`.")
+@cluster_option
+@pass_output
+def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: str) -> None:
+    """Drain a node for a limited time. It refuses clients, but still stores and votes.
+
+    $ quiesce nodes drain 2 --for 10m --reason "new disk"
+    """
+    owner = f"{get_os_user_name()}@{socket.gethostname()}"
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        lease = client.admin.drain(node_id, owner, reason, ttl_ms)
+    json_form = {"node_id": node_id, "epoch": lease.epoch, "ttl_ms": ttl_ms, "owner": owner, "reason": reason}
+    output.print_result(
+        json_form,
+        f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
+        f"To end this earlier: quiesce nodes undrain {node_id}",
+    )
+
+
+@nodes_group.command("undrain", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def undrain_node(output: Output, node_id: int, cluster: str) -> None:
+    """Return a drained node to service.
+
+    $ quiesce nodes undrain 2
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        lease = _find_drain_lease(client, node_id)
+        if lease is not None:
+            client.admin.undrain(lease.epoch, fence=lease.fence)
+    if lease is None:
+        output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
+    else:
+        output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} returns to service.")
+
+
+def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
+    """Return the lease under which a node is drained, or None. The leader has its latest state."""
+    client.admin.members()
+    for _, status in client.admin.statuses():
+        if isinstance(status, NodeStatus) and status.role == NodeRole.NODE_ROLE_LEADER:
+            lease = status.lease
+            is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
+            return lease if is_drained else None
+    raise InvalidRequest(detail="the cluster has no leader now, and only the leader can end a lease. Try again later")
+
+
+@nodes_group.command(name="transfer-leader", cls=MutatingCommand)
+@click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=0), default=0)
+@cluster_option
+@pass_output
+def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
+    """Make a node the leader. The default is the follower with the newest log.
+
+    $ quiesce nodes transfer-leader 3
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        leader = client.admin.transfer_leadership(node_id)
+    output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
+
+
+# Leadership may have to move first, and the new leader must then hear from the other nodes.
+_CHANGE_TIMEOUT_S = 15.0
+_POLL_INTERVAL_S = 0.5
+# After this time without progress, `add --promote` says what it waits for.
+_STALLED_S = 10.0
+
+
+def _parse_node_id_and_address(text: str) -> tuple[int, str]:
+    """Parse a node's id and its address, such as `4=host:port`. Raises ValueError."""
+    node, equals, address = text.partition("=")
+    if not equals or not node.isascii() or not node.isdigit() or not int(node):
+        raise ValueError(f"`{text}` is not a node's id and its address, like 4=10.0.0.4:7101")
+    try:
+        return int(node), parse_node_address(f"node {node}", address)
+    except InvalidConfiguration as error:
+        raise ValueError(error.fields["detail"]) from None
+
+
+_node_address_argument = click.argument(
+    "node", type=ParsedValue("node=host:port", _parse_node_id_and_address), metavar="ID=HOST:PORT"
+)
+
+
+@nodes_group.command("add", cls=MutatingCommand)
+@_node_address_argument
+@click.option("--promote", is_flag=True, help="Wait until the node has caught up, then make it a voter.")
+@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait of --promote.")
+@cluster_option
+@pass_output
+def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int, cluster: str) -> None:
+    """Add a node with a new id. It replicates the log and serves reads, but has no vote until it is promoted.
+
+    $ quiesce nodes add 4=10.0.0.4:7101 --promote
+
+    Start the node before or after this command, with --join. You can repeat the command. If you interrupt it while it
+    waits, the node remains added.
+    """
+    node_id, address = node
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+        member_list = client.admin.add_node(node_id, address)
+        start_command = _build_node_start_command(node_id, address, member_list)
+        json_form = {"node_id": node_id, "address": address, "start": start_command}
+        added_text = (
+            f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+        )
+        if not promote:
+            output.print_result(
+                {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
+            )
+            return
+        output.print_message(added_text, **json_form)
+        _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
+    output.print_result({**json_form, "learner": False}, f"Node {node_id} has caught up, and is now a voter.")
+
+
+def _build_node_start_command(node_id: int, address: str, members: MemberList) -> str:
+    """Return the command that starts a new node."""
+    join_addresses = ",".join(member.address for member in members.members if member.node_id != node_id)
+    arguments = ["--node-id", str(node_id), "--data", f"node-{node_id}", "--listen", address, "--join", join_addresses]
+    return shlex.join(["quiesce", "node", *arguments])
+
+
+def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadline_s: float) -> None:
+    match_index, last_progress_s = -1, time.monotonic()
+    with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
+        while True:
+            try:
+                client.admin.promote_node(node_id)
+            except MembershipChangeRefused as error:
+                # The error contains the node's progress only if waiting helps.
+                if "match_index" not in error.fields or time.monotonic() >= deadline_s:
+                    raise
+                previous_match_index, match_index = match_index, int(error.fields["match_index"])
+                progress.update(match_index, int(error.fields["last_index"]))
+                if match_index != previous_match_index:
+                    last_progress_s = time.monotonic()
+                elif time.monotonic() - last_progress_s >= _STALLED_S:
+                    # The node may not run, or cannot be reached.
+                    output.print_message(f"Still waiting: {error.fields['detail']}.")
+                    last_progress_s = time.monotonic()
+            else:
+                return
+            time.sleep(_POLL_INTERVAL_S)
+
+
+@nodes_group.command("promote", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def promote_node(output: Output, node_id: int, cluster: str) -> None:
+    """Make an added node a voter. It must have caught up.
+
+    $ quiesce nodes promote 4
+    """
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+        client.admin.promote_node(node_id)
+    output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
+
+
+@nodes_group.command("remove", cls=MutatingCommand)
+@_node_id_argument
+@click.option("--force", is_flag=True, help="Also remove a running node that the cluster needs.")
+@add_yes_option
+@cluster_option
+@pass_output
+def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None:
+    """Remove a node from the cluster for good. Its id cannot be used again.
+
+    $ quiesce nodes remove 2
+
+    If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
+    answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
+    """
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+        output.confirm_loss(lambda: _describe_node_removal(node_id, client.admin.members()))
+        member_list = client.admin.remove_node(node_id, force=force)
+    remaining_ids = sorted(member.node_id for member in member_list.members)
+    output.print_result(
+        {"node_id": node_id, "members": remaining_ids, "removed": list(member_list.removed_node_ids)},
+        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, it stops by "
+        "itself. Delete its data directory.",
+    )
+
+
+def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
+    """Return what the removal of a node means, for `Output.confirm_loss`.
+
+    Raises:
+        UnknownNode: the cluster never had this node.
+    """
+    if node_id in member_list.removed_node_ids:
+        return ""
+    addresses = {member.node_id: member.address for member in member_list.members}
+    if node_id not in addresses:
+        raise UnknownNode(node_id=node_id, known=", ".join(map(str, addresses)))
+    voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
+    tolerated_failures = (len(voters) - 1) // 2 or "None"
+    return (
+        f"This removes node {node_id} at {addresses[node_id]} for good. Its copy of the data becomes useless. "
+        f"Remaining voters: {', '.join(map(str, voters)) or 'none'}. {tolerated_failures} of them may fail."
+    )
+
+
+@nodes_group.command("address", cls=MutatingCommand)
+@_node_address_argument
+@click.option("--force", is_flag=True, help="Do not check that the node answers at the new address.")
+@cluster_option
+@pass_output
+def change_node_address(output: Output, node: tuple[int, str], force: bool, cluster: str) -> None:
+    """Change the address of a node that was moved. The node must run at the new address.
+
+    $ quiesce nodes address 2=10.0.0.9:7101
+    """
+    node_id, new_address = node
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+        if not force:
+            _check_node_at_address(client, node_id, new_address)
+        client.admin.change_node_address(node_id, new_address)
+    output.print_result(
+        {"node_id": node_id, "address": new_address}, f"Node {node_id} now has the address {new_address}."
+    )
+
+
+def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
+    """Check that a member answers at its new address. With a wrong address, the other nodes could not reach it.
+
+    Raises:
+        MembershipChangeRefused: it does not answer there, or another node does.
+    """
+    if all(member.node_id != node_id for member in client.admin.members().members):
+        # The cluster refuses the change, and names its nodes.
+        return
+    try:
+        status = client.admin.status(address, timeout_s=TIMEOUT_S)
+    except QuiesceError:
+        detail = f"node {node_id} does not answer at {address}"
+    else:
+        if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
+            return
+        detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
+    raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")

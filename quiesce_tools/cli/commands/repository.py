@@ -1,0 +1,466 @@
+"""quiesce repository: creates, checks, repairs and copies repositories, and manages their keys and protection."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from quiesce.client import BlockingSnapshots
+from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot, build_error_from_reason
+from quiesce.text import clock_ms, format_amount, format_protection, format_size
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import keys as repository_keys
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.check import ObjectDamage, check_repository, repair_repository
+from quiesce_core.repository.copying import copy_snapshot, open_copy_target
+from quiesce_core.repository.encrypted import EncryptedStore
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection
+from quiesce_core.repository.repository import MAX_LOCK_DAYS
+from quiesce_core.repository.storage import KEYS
+from quiesce_core.repository.summary import read_statistics
+from quiesce_core.snapshot.history import select_cluster_snapshots
+from quiesce_tools.cli.formatting import format_properties
+from quiesce_tools.cli.options import (
+    NAMED_REPOSITORY,
+    REPOSITORY,
+    SIZE,
+    TIMEOUT_S,
+    MutatingCommand,
+    ParsedValue,
+    add_cluster_id_option,
+    add_yes_option,
+    coordinator_option,
+)
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import protection_to_json
+
+_CLUSTER_KEY_LABEL, _RECOVERY_KEY_LABEL = "cluster", "recovery"
+_AFTER_REPAIR_HINT = (
+    "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
+    "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
+    "other damaged snapshots with `quiesce snapshots delete`."
+)
+
+
+def _parse_percentage(text: str) -> float:
+    digits = text.strip().removesuffix("%")
+    if not digits.replace(".", "", 1).isdecimal() or not 0 <= float(digits) <= 100:
+        raise ValueError(f"`{text}` is not a part such as 5%")
+    return float(digits) / 100
+
+
+PERCENTAGE = ParsedValue("share", _parse_percentage)
+_repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
+
+
+@click.group(name="repository")
+def repository_group() -> None:
+    """Create, check, repair and copy repositories, and manage their keys. Only `accept_repository` needs a cluster.
+
+    $ quiesce repository init s3://backups/shop
+    """
+
+
+@repository_group.command("init")
+@_repository_argument
+@click.option("--key-file", type=click.Path(path_type=Path), help="Encrypt the repository. The cluster gets this key.")
+@click.option("--recovery-key-file", type=click.Path(path_type=Path), help="A second key, to be kept at another place.")
+@click.option(
+    "--lock-days",
+    type=click.IntRange(1, MAX_LOCK_DAYS),
+    metavar="DAYS",
+    help="For this time, snapshots cannot be deleted from the bucket.",
+)
+@pass_output
+def init_repository(
+    output: Output, repository: str, key_file: Path | None, recovery_key_file: Path | None, lock_days: int | None
+) -> None:
+    """Create a repository. A plain one is also created by the first backup.
+
+    $ quiesce repository init s3://backups/shop
+
+    With both key files, the repository is encrypted. A file that does not exist is created with a new random key. An
+    existing file may contain any passphrase. If QUIESCE_KEY_FILE is set, a plain repository is refused.
+    """
+    if (key_file is None) is not (recovery_key_file is None):
+        raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
+    keys: dict[str, str] = {}
+    lines = [f"Repository {repository} created."]
+    if key_file is not None and recovery_key_file is not None:
+        keys = {
+            _CLUSTER_KEY_LABEL: _read_or_create_key(key_file),
+            _RECOVERY_KEY_LABEL: _read_or_create_key(recovery_key_file),
+        }
+        if len({*keys.values()}) == 1:
+            raise InvalidRequest(detail="both files contain the same key")
+        lines = [
+            f"Encrypted repository {repository} created.",
+            f"Copy {key_file} to all nodes and coordinators, and set {KEY_FILE_VARIABLE} to its path.",
+            f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
+        ]
+    repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0)
+    if lock_days:
+        lines.append(
+            f"A snapshot cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after its backup."
+        )
+    json_form = {"repository": repository, "encrypted": bool(keys), "lock_days": lock_days or 0}
+    output.print_result(json_form, "\n".join(lines))
+
+
+@repository_group.command("check")
+@_repository_argument
+@click.option(
+    "--read-data",
+    "read_fraction",
+    type=PERCENTAGE,
+    metavar="PERCENT",
+    default="0%",
+    help="Also read this part of all data.",
+)
+@pass_output
+def run_repository_check(output: Output, repository: str, read_fraction: float) -> None:
+    """Check that no object is missing, and show the size.
+
+    $ quiesce repository check s3://backups/shop --read-data 5%
+
+    Each run reads the data after that of the run before. So 20 runs with 5% read everything once.
+    """
+    opened_repository = open_repository(repository)
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = check_repository(opened_repository, read_fraction, clock_ms(), bar.update)
+    json_form = {
+        "snapshots": report.snapshots,
+        "packs": report.packs,
+        "bytes_stored": report.stored_bytes,
+        "bytes_unused": report.unused_bytes,
+        "bytes_raw": report.raw_bytes,
+        "bytes_read": report.read_bytes,
+        "damages": [{"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.damages],
+        **protection_to_json(opened_repository.protection.to_message()),
+    }
+    lines = {
+        "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
+        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.packs, 'packs')}",
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes it after a grace period",
+        "Read": format_size(report.read_bytes),
+        "Damaged": _format_object_count(len(report.damages)),
+        "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
+    }
+    output.print_result(json_form, format_properties(lines))
+    _report_and_raise_damages(output, report.damages, f"Next step: `quiesce repository repair {repository}`")
+
+
+@repository_group.command("stats")
+@_repository_argument
+@pass_output
+def show_repository_stats(output: Output, repository: str) -> None:
+    """Show what the repository stores, and what it saves.
+
+    $ quiesce repository stats s3://backups/shop
+
+    It saves space because snapshots share data, and by compression.
+    """
+    opened_repository = open_repository(repository)
+    with output.show_progress("Read", unit="snapshots") as bar:
+        statistics = read_statistics(opened_repository, bar.update)
+    json_form = {
+        "snapshots": statistics.snapshots,
+        "objects": statistics.objects,
+        "bytes_stored": statistics.stored_bytes,
+        "bytes_raw": statistics.raw_bytes,
+        "bytes_unique": statistics.unique_bytes,
+        "bytes_compressed": statistics.compressed_bytes,
+        "bytes_unused": statistics.unused_bytes,
+        **protection_to_json(opened_repository.protection.to_message()),
+    }
+    lines = {
+        "Snapshots": f"{statistics.snapshots:,}, {format_size(statistics.raw_bytes)} of records",
+        "Deduplication": f"{_format_savings(statistics.unique_bytes, statistics.raw_bytes)}, {format_size(statistics.unique_bytes)} left",
+        "Compression": f"{_format_savings(statistics.compressed_bytes, statistics.unique_bytes)}, "
+        f"{format_size(statistics.compressed_bytes)} left",
+        "Stored": f"{format_size(statistics.stored_bytes)} in {format_amount(statistics.objects, 'objects')}",
+        "Unused": format_size(statistics.unused_bytes),
+        "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
+    }
+    output.print_result(json_form, format_properties(lines))
+
+
+def _format_savings(bytes_after: int, bytes_before: int) -> str:
+    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}"
+
+
+def _format_object_count(count: int) -> str:
+    return format_amount(count, "objects") if count else "nothing"
+
+
+def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
+    """Show the damaged objects. Raises the first error if there are any."""
+    for damage in damages:
+        output.print_message(
+            f"Needed by {', '.join(damage.snapshots) or 'unknown snapshots'}: {damage.error.message()}"
+        )
+    if damages:
+        output.print_message(next_step)
+        raise damages[0].error
+
+
+@repository_group.command("repair")
+@_repository_argument
+@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
+@click.option(
+    "--read-data",
+    "read_fraction",
+    type=PERCENTAGE,
+    metavar="PERCENT",
+    default="0%",
+    help="Also search this part of all data.",
+)
+@pass_output
+def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
+    """Replace damaged and missing objects. Nothing is deleted.
+
+    $ quiesce repository repair s3://backups/shop --from /mnt/copy
+
+    The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
+    repository, or by equal data from other snapshots of the same repository.
+    """
+    opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
+    snapshots = sorted({snapshot for damage in report.remaining_damages for snapshot in damage.snapshots})
+    json_form = {
+        "repaired": sorted(map(opened_repository.objects.to_stored_name, report.repaired)),
+        "damages": [
+            {"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.remaining_damages
+        ],
+        "damaged_snapshots": snapshots,
+    }
+    lines = {
+        "Repaired": _format_object_count(len(report.repaired)),
+        "Still damaged": _format_object_count(len(report.remaining_damages)),
+    }
+    output.print_result(json_form, format_properties(lines))
+    _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
+
+
+@repository_group.command("copy")
+@_repository_argument
+@click.argument("target", type=REPOSITORY)
+@click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Copy only this snapshot, or `latest`.")
+@click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
+@click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
+@add_cluster_id_option
+@pass_output
+def copy_repository_snapshots(
+    output: Output,
+    repository: str,
+    target: str,
+    snapshot_id: str,
+    cluster_id: str,
+    rate_limit: int,
+    allow_unlocked: bool,
+) -> None:
+    """Copy snapshots to another repository.
+
+    $ quiesce repository copy /mnt/backups s3://backups/shop
+
+    Only missing objects are transferred. If the repositories have different keys, QUIESCE_KEY_FILE names a file with
+    one key in each line. A missing target is created with the locks of the source. If the source is encrypted, create
+    the target with `quiesce repository init` first.
+    """
+    source = open_repository(repository)
+    lock_days = 0 if allow_unlocked else source.protection.lock_days
+    destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
+    if snapshot_id:
+        manifests = [source.find_snapshot(snapshot_id, cluster_id)]
+    elif not (manifests := select_cluster_snapshots(source.list_snapshots(), cluster_id)) and cluster_id:
+        raise UnknownSnapshot(snapshot_id=f"of cluster {cluster_id}", repository=source.location)
+    copied, throttle = list[str](), Throttle(rate_limit)
+    for manifest in manifests:
+        with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar:
+            if copy_snapshot(source, destination, manifest, bar.update, throttle):
+                copied.append(manifest.snapshot_id)
+    text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
+    if already_present := len(manifests) - len(copied):
+        text += f" Already there: {format_amount(already_present, 'snapshots')}."
+    protection = destination.protection
+    text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
+    output.print_result(
+        {"copied": copied, "snapshots": len(manifests), **protection_to_json(protection.to_message())}, text
+    )
+
+
+@repository_group.command("accept", cls=MutatingCommand)
+@click.argument("repository", type=NAMED_REPOSITORY, metavar="NAME|ADDRESS")
+@add_yes_option
+@coordinator_option
+@pass_output
+def accept_repository(output: Output, repository: str, coordinator: str) -> None:
+    """Accept a changed id, encryption or lock of a repository.
+
+    $ quiesce repository accept default
+
+    The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
+    also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
+    """
+    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+        status = snapshots.list_repositories(repository)[0]
+        if not status.HasField("actual"):
+            raise build_error_from_reason(status.error_reason, dict(status.error_fields))
+        expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+        output.confirm_loss(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+        snapshots.accept_repository(repository, status.actual)
+    json_form = {"repository": status.address, "id": actual.id, **protection_to_json(status.actual)}
+    output.print_result(json_form, f"Repository {status.address} accepted: {actual}.")
+
+
+@repository_group.group("keys")
+def keys_group() -> None:
+    """Manage the keys of an encrypted repository. No snapshot has to be written again.
+
+    $ quiesce repository keys list s3://backups/shop
+    """
+
+
+@keys_group.command(name="list")
+@_repository_argument
+@pass_output
+def list_keys(output: Output, repository: str) -> None:
+    """List the keys, and when each was last tested. Successful restore drills test the key of the cluster.
+
+    $ quiesce repository keys list s3://backups/shop
+    """
+    objects = _open_encrypted_repository(repository)[1].inner
+    entries: list[dict[str, Any]] = [
+        {
+            "id": _extract_key_id(name),
+            "label": slot.label,
+            "passphrase": slot.passphrase,
+            "created_ms": slot.created_ms,
+            "tested_ms": repository_keys.read_last_key_test_ms(objects, name),
+        }
+        for name, slot in repository_keys.read_key_slots(objects).items()
+    ]
+    rows = [
+        (
+            entry["id"],
+            output.format_past_time(entry["created_ms"]),
+            output.format_past_time(entry["tested_ms"]),
+            entry["label"],
+        )
+        for entry in entries
+    ]
+    output.print_table(("ID", "CREATED", "TESTED", "LABEL"), rows, {"keys": entries})
+
+
+@keys_group.command("add")
+@_repository_argument
+@click.argument("key_file", type=click.Path(path_type=Path))
+@click.option("--label", required=True, help="Who uses the key.")
+@pass_output
+def add_repository_key(output: Output, repository: str, key_file: Path, label: str) -> None:
+    """Add the key in a file. If the file does not exist, it is created with a new random key.
+
+    $ quiesce repository keys add s3://backups/shop auditor.key --label auditor
+    """
+    repository_id, objects = _open_encrypted_repository(repository)
+    slot = repository_keys.add_key(
+        objects.inner, repository_id, objects.keyring.master_keys, _read_or_create_key(key_file), label, clock_ms()
+    )
+    output.print_result({"id": _extract_key_id(slot), "label": label}, f"Key {_extract_key_id(slot)} ({label}) added.")
+
+
+@keys_group.command("remove")
+@_repository_argument
+@click.argument("key_id")
+@add_yes_option
+@pass_output
+def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
+    """Remove a key. To protect new snapshots from its owner, run `keys rotate` as well.
+
+    $ quiesce repository keys remove s3://backups/shop 3fa9c1d0
+    """
+    objects = _open_encrypted_repository(repository)[1]
+    slot = f"{KEYS}/{key_id}.json"
+    if slot not in {info.name for info in objects.inner.list_objects(KEYS)}:
+        raise InvalidRequest(detail=f"there is no key `{key_id}`; see `quiesce repository keys list`")
+    if slot == objects.keyring.slot:
+        raise InvalidRequest(detail="this command uses the key itself; use another one to remove it")
+    output.confirm_loss(lambda: f"This removes key {key_id} of repository {repository}.")
+    repository_keys.remove_key(objects.inner, slot)
+    output.print_result({"id": key_id, "removed": True}, f"Key {key_id} removed.")
+
+
+@keys_group.command("rotate")
+@_repository_argument
+@click.argument("recovery_key_file", type=click.Path(path_type=Path))
+@add_yes_option
+@pass_output
+def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) -> None:
+    """Encrypt new snapshots with a new master key. Only the key of this command and the recovery key stay valid.
+
+    $ quiesce repository keys rotate s3://backups/shop recovery.key
+    """
+    repository_id, objects = _open_encrypted_repository(repository)
+    # The key of the cluster comes last. Until it opens the new master key, new snapshots use the old one, so both keys
+    # open them even if this command is interrupted.
+    labels_by_key = {
+        _read_or_create_key(recovery_key_file): _RECOVERY_KEY_LABEL,
+        objects.keyring.user_key: _CLUSTER_KEY_LABEL,
+    }
+    if len(labels_by_key) == 1:
+        raise InvalidRequest(detail=f"{recovery_key_file} contains the key that this command uses")
+    output.confirm_loss(lambda: f"This removes all other keys of repository {repository}.")
+    repository_keys.rotate_keys(
+        objects, repository_id, {label: key for key, label in labels_by_key.items()}, clock_ms()
+    )
+    output.print_result({"repository": repository, "rotated": True}, f"Repository {repository} has a new master key.")
+
+
+@keys_group.command("test")
+@_repository_argument
+@click.argument("key_file", type=click.Path(path_type=Path, exists=True))
+@pass_output
+def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
+    """Check that the key in a file opens the repository.
+
+    $ quiesce repository keys test s3://backups/shop recovery.key
+    """
+    objects = _open_encrypted_repository(repository, _read_or_create_key(key_file))[1]
+    repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
+    output.print_result(
+        {"id": _extract_key_id(objects.keyring.slot), "works": True}, f"The key in {key_file} opens {repository}."
+    )
+
+
+def _open_encrypted_repository(repository: str, key: str = "") -> tuple[str, EncryptedStore]:
+    """Return the id and the storage of an encrypted repository."""
+    opened = open_repository(repository, key=key)
+    if opened.encrypted is None:
+        raise RepositoryUnusable(repository=repository, detail="it is not encrypted, so it has no keys")
+    return opened.id, opened.encrypted
+
+
+def _extract_key_id(slot: str) -> str:
+    return slot.removeprefix(f"{KEYS}/").removesuffix(".json")
+
+
+def _read_or_create_key(path: Path) -> str:
+    """Return the first key in a file. If there is no file, create it with a new key, readable for its owner only."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        # The cluster's file may have one line for each repository.
+        key = path.read_text().strip().partition("\n")[0].strip()
+        if not key:
+            raise InvalidRequest(detail=f"the key file {path} is empty") from None
+        return key
+    with os.fdopen(descriptor, "w") as file:
+        key = repository_keys.generate_key()
+        file.write(f"{key}\n")
+        file.flush()
+        os.fsync(file.fileno())
+    return key

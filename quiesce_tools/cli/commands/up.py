@@ -1,0 +1,484 @@
+"""quiesce up: runs a whole cluster on one machine.
+
+`cluster.json` in the directory describes the cluster. `node-<id>/` contains the data of a node, `certs/` the
+certificates, `logs/` the output of the processes, and `repository/` the snapshots, unless they go to another
+repository. `quiesce restore` creates the same directory.
+
+The command also creates an administrator, and puts its token into a context. So all other commands and programs of this
+user can use the cluster at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import secrets
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from quiesce.addresses import to_internal_address
+from quiesce.client import AsyncClient, Backups
+from quiesce.client.connections import split_addresses
+from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
+from quiesce.errors import (
+    DirectoryInUse,
+    DirectoryNotEmpty,
+    FileUnusable,
+    InvalidConfiguration,
+    PeersUnreachable,
+    QuiesceError,
+)
+from quiesce.rpc.tls import AUTHORITY, ignore_contexts, use_certificates
+from quiesce.text import format_amount
+from quiesce.v1.access_pb2 import ROLE_ADMIN
+from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
+from quiesce_core.base.durable_files import write_durably
+from quiesce_core.base.paths import parse_named_repositories
+from quiesce_core.server.access import hash_token
+from quiesce_core.server.server import open_listening_socket
+from quiesce_tools.cli.formatting import get_os_user_name
+from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
+from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.supervisor import COORDINATOR, ChildProcesses
+
+_CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
+# They are renewed at each start.
+_CERTIFICATE_DAYS = 825
+_DEFAULT_PORT = "7100"
+
+
+@click.command(name="up")
+@click.option(
+    "--data",
+    type=DIRECTORY,
+    metavar="DIR",
+    default="quiesce-data",
+    show_default=True,
+    help="Directory of the cluster. An existing cluster is started again.",
+)
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 7),
+    metavar="COUNT",
+    default=3,
+    show_default=True,
+    help="Number of nodes in a new cluster.",
+)
+@click.option(
+    "--first-port",
+    type=FIRST_PORT,
+    metavar="PORT",
+    default=7100,
+    show_default=True,
+    help="Port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
+)
+@click.option(
+    "--repository",
+    type=REPOSITORY,
+    metavar="ADDRESS",
+    help="Repository for snapshots (default: in the directory of the cluster).",
+)
+@click.option(
+    "--repositories",
+    metavar="LIST",
+    help="Other repositories: NAME=ADDRESS,… They stay until the option is used again.",
+)
+@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(1, 65_525),
+    metavar="PORT",
+    help="Port of the coordinator's Prometheus metrics. The nodes use the next ports (default: no metrics).",
+)
+@click.option("--insecure", is_flag=True, help="No TLS and no users: everybody who reaches the ports has all rights.")
+@click.pass_context
+def start_local_cluster(
+    ctx: click.Context,
+    data: Path,
+    nodes: int,
+    first_port: int,
+    repository: str | None,
+    repositories: str | None,
+    host: str,
+    metrics_port: int | None,
+    insecure: bool,
+) -> None:
+    """Start a cluster and a coordinator on this machine. Ctrl-C stops all processes.
+
+    $ quiesce up --data shop --nodes 3
+
+    If the directory already contains a cluster, for example a restored one, that cluster is started.
+    """
+    output = ctx.find_object(Output) or Output()
+    # Other users of this machine must not read the records.
+    os.umask(0o077)
+    existing_layout = read_layout(data)
+    layout = existing_layout or build_layout(
+        data, host=host, first_port=first_port, nodes=nodes, repository=repository or ""
+    )
+    if existing_layout is not None:
+        _check_options_match_layout(ctx, existing_layout)
+    if repositories is not None:
+        layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
+    if not data.exists():
+        # If a port is in use, the command must not create the directory.
+        check_addresses_free(layout, metrics_port)
+    with lock_cluster_directory(data):
+        check_addresses_free(layout, metrics_port)
+        if layout != existing_layout:
+            write_layout(data, layout)
+        (data / "logs").mkdir(exist_ok=True)
+        # The context of an earlier cluster may have the same addresses.
+        ignore_contexts()
+        certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
+        children = build_daemon_commands(data, layout, metrics_port, certificates)
+        asyncio.run(_run_cluster(output, data, layout, children, certificates, is_new=existing_layout is None))
+
+
+def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
+    """Create the authority of a cluster, if it has none, and new certificates for all daemons. Return the directory."""
+    # Imported here, because a node that waits for a restore imports this module, and should start quickly.
+    from quiesce_core.server.certificates import create_authority, issue_certificate
+
+    if not (directory / AUTHORITY).exists():
+        create_authority(directory)
+    for name in (*(f"node-{node_id}" for node_id in layout.members), COORDINATOR):
+        issue_certificate(directory, name, directory / name, days=_CERTIFICATE_DAYS)
+    # This command also calls the nodes.
+    use_certificates(directory / COORDINATOR)
+    return directory
+
+
+def _check_options_match_layout(ctx: click.Context, layout: ClusterLayout) -> None:
+    """Refuse options that contradict the cluster in the directory."""
+    explicit_options = {name for name in ctx.params if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    port = int(layout.coordinator.rpartition(":")[2])
+    contradictions = {
+        "nodes": (ctx.params["nodes"], len(layout.members)),
+        "first_port": (ctx.params["first_port"], port),
+        "repository": (ctx.params["repository"], layout.repository),
+        "host": (ctx.params["host"], layout.coordinator.rpartition(":")[0]),
+    }
+    for name, (requested, actual) in contradictions.items():
+        if name in explicit_options and requested != actual:
+            option = f"--{name.replace('_', '-')}"
+            detail = (
+                f"{option} {requested} contradicts the cluster in this directory, which has {actual}. Omit the option"
+            )
+            raise InvalidConfiguration(detail=detail)
+
+
+async def _run_cluster(
+    output: Output,
+    directory: Path,
+    layout: ClusterLayout,
+    children: dict[str, list[str]],
+    certificates: Path | None,
+    *,
+    is_new: bool,
+) -> None:
+    processes = ChildProcesses(children, directory / "logs", output.print_message)
+    loop = asyncio.get_running_loop()
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signal_number, _stop_processes, output, processes)
+    output.print_message(f"Starting {format_amount(len(layout.members), 'nodes')} and a coordinator in {directory}")
+    announcement = asyncio.create_task(
+        _announce_when_ready(output, processes, directory, layout, certificates, is_new=is_new)
+    )
+    try:
+        await processes.run()
+    finally:
+        announcement.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await announcement
+    output.print_message("All processes have stopped.")
+
+
+def _stop_processes(output: Output, processes: ChildProcesses) -> None:
+    processes.stop()
+    # This fails if the reader of the output has ended.
+    output.print_message("Stopping. Press Ctrl-C again to force.")
+
+
+async def _announce_when_ready(
+    output: Output,
+    processes: ChildProcesses,
+    directory: Path,
+    layout: ClusterLayout,
+    certificates: Path | None,
+    *,
+    is_new: bool,
+) -> None:
+    try:
+        leader = await wait_until_ready(layout)
+        async with AsyncClient(list(layout.members.values()), timeout_s=READY_TIMEOUT_S, name="quiesce up") as client:
+            cluster_id = (await client.admin.members()).cluster_id
+        access = await _store_cluster_context(layout, cluster_id, certificates)
+    except BaseException:
+        processes.stop()
+        raise
+    json_form = {
+        "cluster_id": cluster_id,
+        "cluster_name": layout.cluster_name,
+        "members": {str(node_id): address for node_id, address in layout.members.items()},
+        "coordinator": layout.coordinator,
+        "repository": layout.repository,
+        "repositories": layout.repositories,
+        "leader_id": leader,
+        "pids": processes.pids,
+        "directory": str(directory),
+        **access,
+    }
+    output.print_result(json_form, _format_welcome(layout, leader, access, is_new=is_new))
+
+
+async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
+    """Put the addresses, and the token of an administrator, into the user's context for this cluster.
+
+    Return the name of the context. If the administrator is new, also return its name and password.
+    """
+    port, nodes = layout.coordinator.rpartition(":")[2], ",".join(layout.members.values())
+    name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
+    previous = contexts.contexts.get(name)
+    access = {"context": name}
+    context = ClusterContext(nodes, layout.coordinator, cluster_id)
+    if certificates is not None:
+        async with AsyncClient(nodes, timeout_s=READY_TIMEOUT_S, name="quiesce up") as client:
+            token_ids_by_user = {user.name: {token.id for token in user.tokens} for user in await client.users.list()}
+            if not token_ids_by_user:
+                access |= {"user": _ADMIN_USER, "password": secrets.token_urlsafe(12)}
+                await client.users.create(_ADMIN_USER, password=access["password"], roles=[ROLE_ADMIN])
+                token_ids_by_user[_ADMIN_USER] = set()
+            token = previous.token if previous is not None else ""
+            if (
+                not any(hash_token(token) in tokens for tokens in token_ids_by_user.values())
+                and _ADMIN_USER in token_ids_by_user
+            ):
+                token = (
+                    await client.users.create_token(_ADMIN_USER, description=f"quiesce up, {get_os_user_name()}")
+                ).token
+        context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
+    if context != previous:
+        contexts.contexts[name] = context
+        write_contexts(contexts)
+    return access
+
+
+def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
+    lines = ["", f"Cluster {layout.cluster_name} is ready. Node {leader} is the leader."]
+    lines += [f"  node {node_id}       {address}" for node_id, address in layout.members.items()]
+    lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
+    lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
+    if "password" in access:
+        lines += [f"The password of its administrator `{access['user']}`, shown only now: {access['password']}", ""]
+    lines.append("Next, in another terminal:")
+    # This applies to one terminal. The current context may be another cluster, and others may be using it.
+    if _resolve_current_addresses("cluster") != (nodes := ",".join(layout.members.values())):
+        lines.append(f"  export QUIESCE_CLUSTER={nodes}")
+    if _resolve_current_addresses("coordinator") != layout.coordinator:
+        lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
+    lines += [
+        "  quiesce nodes",
+        "  quiesce import examples/world-3.2.34.json.gz --database world" if is_new else "  quiesce databases",
+        *(["  quiesce backup"] if len(layout.members) > 1 else []),
+        "",
+        "Press Ctrl-C here to stop all processes.",
+    ]
+    return "\n".join(lines)
+
+
+def _resolve_current_addresses(option_name: str) -> str:
+    """Return the addresses that other commands use now."""
+    return resolve_addresses(click.get_current_context(), option_name)
+
+
+CLUSTER_FILE = "cluster.json"
+LOCK_FILE = "up.lock"
+# Files that may remain if an earlier start died.
+_LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
+
+
+class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True, rename={"cluster_name": "cluster_id"}):
+    """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
+
+    cluster_name: str
+    members: dict[int, str]
+    coordinator: str
+    repository: str
+    # Other repositories, by name.
+    repositories: dict[str, str] = {}
+
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses on which the processes listen."""
+        return [*self.members.values(), self.coordinator]
+
+
+def build_layout(
+    directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
+) -> ClusterLayout:
+    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it."""
+    return ClusterLayout(
+        cluster_name=name or f"local-{secrets.token_hex(4)}",
+        members={node_id: f"{host}:{first_port + node_id}" for node_id in range(1, nodes + 1)},
+        coordinator=f"{host}:{first_port}",
+        repository=repository or str(directory / "repository"),
+    )
+
+
+def read_layout(directory: Path) -> ClusterLayout | None:
+    """Return the layout of the cluster in a directory; None if the directory is missing or empty.
+
+    Raises:
+        DirectoryNotEmpty: the directory has other files and no cluster.
+        FileUnusable: its cluster.json cannot be read, or is damaged.
+    """
+    file = directory / CLUSTER_FILE
+    try:
+        layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
+        split_addresses(layout.addresses)
+    except FileNotFoundError:
+        if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
+            raise DirectoryNotEmpty(path=directory) from None
+        return None
+    except OSError as error:
+        raise FileUnusable(file=file, detail=error.strerror or error) from None
+    except (msgspec.DecodeError, QuiesceError) as error:
+        raise FileUnusable(file=file, detail=f"it does not describe a cluster: {error}") from None
+    return layout
+
+
+def write_layout(directory: Path, layout: ClusterLayout) -> None:
+    """Write `cluster.json` atomically: after a crash the directory contains the whole cluster or none."""
+    write_durably(directory / CLUSTER_FILE, msgspec.json.format(msgspec.json.encode(layout), indent=2) + b"\n")
+
+
+@contextmanager
+def lock_cluster_directory(directory: Path) -> Iterator[None]:
+    """Lock a directory for this process. The lock ends with the process, even if the process is killed.
+
+    Raises:
+        DirectoryInUse: another process has the lock.
+        FileUnusable: the directory cannot be created or written.
+    """
+    lock = directory / LOCK_FILE
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        stream = lock.open("a")
+    except OSError as error:
+        raise FileUnusable(file=directory, detail=error.strerror or error) from None
+    with stream:
+        try:
+            fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise DirectoryInUse(path=directory, lock=lock) from None
+        yield
+
+
+def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None) -> None:
+    """Check that all addresses are free and different, with those for metrics.
+
+    Raises:
+        AddressInUse: an address is in use, or does not belong to this machine.
+    """
+    addresses = [*layout.addresses, *map(to_internal_address, layout.members.values())]
+    if metrics_port:
+        addresses += [build_metrics_address(layout, metrics_port, node_id) for node_id in (0, *layout.members)]
+    with contextlib.ExitStack() as sockets:
+        for address in addresses:
+            sockets.enter_context(open_listening_socket(address))
+
+
+def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int) -> str:
+    """Return where a node serves its metrics; number 0: the coordinator."""
+    return f"{layout.coordinator.rpartition(':')[0]}:{metrics_port + node_id}"
+
+
+READY_TIMEOUT_S = 60.0
+_POLL_INTERVAL_S = 0.2
+
+
+async def wait_until_ready(layout: ClusterLayout, *, timeout_s: float = READY_TIMEOUT_S) -> int:
+    """Wait until the coordinator answers and every remaining node serves. Return the leader's id.
+
+    Raises:
+        PeersUnreachable: this took longer than `timeout_s` seconds.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            leader = await _wait_for_nodes(layout)
+            await _wait_for_coordinator(layout)
+    except TimeoutError:
+        raise PeersUnreachable(members=", ".join(layout.addresses), seconds=f"{timeout_s:g}") from None
+    return leader
+
+
+async def _wait_for_nodes(layout: ClusterLayout) -> int:
+    async with AsyncClient(list(layout.members.values()), timeout_s=_POLL_INTERVAL_S * 10, name="quiesce up") as client:
+        while True:
+            with contextlib.suppress(QuiesceError):
+                statuses = [status for _, status in await client.admin.statuses()]
+                serving = {
+                    status.node_id: status
+                    for status in statuses
+                    if isinstance(status, NodeStatus) and _is_node_ready(status)
+                }
+                leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
+                # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
+                removed_ids = (await client.admin.members()).removed_node_ids
+                if leaders and layout.members.keys() - set(removed_ids) <= serving.keys():
+                    return leaders[0]
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _is_node_ready(status: NodeStatus) -> bool:
+    # A replica may start drained, under a lease from before the restart. It is ready, because the lease will end.
+    return status.serving == ServingState.SERVING_STATE_SERVING or status.HasField("lease")
+
+
+async def _wait_for_coordinator(layout: ClusterLayout) -> None:
+    async with Backups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10) as backups:
+        while True:
+            with contextlib.suppress(QuiesceError):
+                await backups.list(limit=1)
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def build_daemon_commands(
+    directory: Path, layout: ClusterLayout, metrics_port: int | None = None, certificates: Path | None = None
+) -> dict[str, list[str]]:
+    """Return the command line of each process by its name. Metrics use `metrics_port` and the next ports."""
+
+    def build_shared_arguments(name: str, port_offset: int) -> list[str]:
+        metrics = ["--metrics", build_metrics_address(layout, metrics_port, port_offset)] if metrics_port else []
+        return [*metrics, *(["--certificates", str(certificates / name)] if certificates else ["--insecure"])]
+
+    quiesce = [sys.executable, "-m", "quiesce_tools"]
+    members = ",".join(f"{node_id}={address}" for node_id, address in layout.members.items())
+    children = {}
+    for node_id, address in layout.members.items():
+        name = f"node-{node_id}"
+        node_arguments = ["--node-id", str(node_id), "--data", str(directory / name), "--listen", address]
+        cluster_arguments = ["--members", members, "--cluster-id", layout.cluster_name]
+        children[name] = [*quiesce, "node", *node_arguments, *cluster_arguments, *build_shared_arguments(name, node_id)]
+    cluster_addresses = ",".join(layout.members.values())
+    children[COORDINATOR] = [
+        *quiesce,
+        "coordinator",
+        *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
+        *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),
+        *("--drill-directory", str(directory / "drills")),
+        *("--transfer-directory", str(directory / "transfers")),
+        *build_shared_arguments(COORDINATOR, 0),
+    ]
+    return children

@@ -1,0 +1,315 @@
+"""quiesce users, login and logout: who may use a cluster, and what they may do."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, TextIO, cast
+
+import click
+import msgspec
+
+from quiesce.client import Client
+from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
+from quiesce.errors import NotAuthenticated, UnknownToken
+from quiesce.text import escape_to_single_line, format_time
+from quiesce.v1.access_pb2 import Role, User
+from quiesce_tools.cli.options import DURATION, TIMEOUT_S, Decorated, MutatingCommand, add_yes_option, cluster_option
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+
+_ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
+
+
+password_option = click.option(
+    "--password-file",
+    type=click.File(),
+    help="File with the password in its first line; - is the standard input. Otherwise the command asks.",
+)
+
+
+def read_password(file: TextIO | None, question: str = "Password", *, confirm: bool = False) -> str:
+    """Return a password from a file, or ask the user."""
+    if file is not None:
+        return str(file.readline()).rstrip("\r\n")
+    return Output.prompt_password(question, confirm=confirm)
+
+
+@click.group(name="users", invoke_without_command=True)
+@cluster_option
+@click.pass_context
+def users_group(ctx: click.Context, cluster: str) -> None:
+    """Manage users, their roles and tokens. Without a subcommand: list.
+
+    $ quiesce users
+
+    Roles: reader and writer use records, and developer also changes databases. monitor sees backups, backup also makes
+    them, and operator also restores and deletes them and changes nodes. admin may do all this, and manages users.
+    purger may unpin and delete protected snapshots.
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_users, cluster=cluster)
+
+
+@users_group.command(name="list")
+@cluster_option
+@pass_output
+def list_users(output: Output, cluster: str) -> None:
+    """List the users.
+
+    $ quiesce users list
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        users = client.users.list()
+    rows = [
+        [
+            user.name,
+            ", ".join(_list_role_names(user)),
+            ", ".join(user.databases) or "all",
+            "yes" if user.locked else "",
+            "\n".join(_format_tokens(user)),
+        ]
+        for user in users
+    ]
+    output.print_table(
+        ("name", "roles", "databases", "locked", "tokens"), rows, {"users": [_user_to_json(user) for user in users]},
+        wide=("tokens",),
+    )  # fmt: skip
+
+
+def _list_role_names(user: User) -> list[str]:
+    return [Role.Name(role).removeprefix("ROLE_").lower() for role in user.roles]
+
+
+def _format_tokens(user: User) -> list[str]:
+    return [
+        f"{token.id[:8]} {escape_to_single_line(token.description)}"
+        + (f" until {format_time(token.expires_ms)}" if token.expires_ms else "")
+        for token in user.tokens
+    ]
+
+
+def _user_to_json(user: User) -> dict[str, Any]:
+    tokens = [fields_to_json(token, "id", "description", "created_ms", "expires_ms") for token in user.tokens]
+    return {**fields_to_json(user, "name", "databases", "locked"), "roles": _list_role_names(user), "tokens": tokens}
+
+
+def _add_grant_options(function: Decorated) -> Decorated:
+    """Add `--role` and `--database`."""
+    role = click.option(
+        "--role",
+        "roles",
+        type=click.Choice(_ROLES),
+        multiple=True,
+        metavar="ROLE",
+        help="Role, see `quiesce users --help`; may be repeated.",
+    )
+    database = click.option(
+        "--database", "databases", multiple=True, help="Limit the user to this database; may be repeated."
+    )
+    return role(database(function))
+
+
+def _parse_roles(roles: tuple[str, ...]) -> list[Role.ValueType]:
+    return [cast("Role.ValueType", parse_enum_value(Role.DESCRIPTOR, role)) for role in roles]
+
+
+@users_group.command("create", cls=MutatingCommand)
+@click.argument("name")
+@_add_grant_options
+@click.option("--no-password", is_flag=True, help="The user cannot log in. A program uses `quiesce users token`.")
+@password_option
+@cluster_option
+@pass_output
+def create_user(
+    output: Output,
+    name: str,
+    roles: tuple[str, ...],
+    databases: tuple[str, ...],
+    no_password: bool,
+    password_file: TextIO | None,
+    cluster: str,
+) -> None:
+    """Create a user.
+
+    $ quiesce users create ada --role writer --database shop
+    """
+    password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
+    hint = "" if roles else f" The user has no rights yet. Give it a role: quiesce users update {name} --role ROLE"
+    output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
+
+
+@users_group.command("update", cls=MutatingCommand)
+@click.argument("name")
+@_add_grant_options
+@click.option("--all-databases", is_flag=True, help="Do not limit the user to some databases.")
+@click.option("--lock/--unlock", "locked", default=None, help="Refuse the user and its tokens, or accept them again.")
+@cluster_option
+@pass_output
+def update_user(
+    output: Output,
+    name: str,
+    roles: tuple[str, ...],
+    databases: tuple[str, ...],
+    all_databases: bool,
+    locked: bool | None,
+    cluster: str,
+) -> None:
+    """Change the roles or databases of a user, or lock it.
+
+    $ quiesce users update ada --role reader
+
+    The given roles replace the present ones. The same is true for databases.
+    """
+    if databases and all_databases:
+        raise click.UsageError("--database and --all-databases contradict each other.")
+    if not roles and not databases and not all_databases and locked is None:
+        raise click.UsageError("Nothing to change. See --help for the options.")
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        user = client.users.update(
+            name,
+            roles=_parse_roles(roles) if roles else None,
+            databases=databases if databases or all_databases else None,
+            locked=locked,
+        )
+    output.print_result(_user_to_json(user), f"User `{name}` changed.")
+
+
+@users_group.command("password", cls=MutatingCommand)
+@click.argument("name")
+@click.option(
+    "--own",
+    is_flag=True,
+    help="Change your own password. With --password-file, line 1 is the present password, line 2 the new one.",
+)
+@password_option
+@cluster_option
+@pass_output
+def change_password(output: Output, name: str, own: bool, password_file: TextIO | None, cluster: str) -> None:
+    """Change a password. All log-ins and tokens of the user end.
+
+    $ quiesce users password ada
+    """
+    old_password = read_password(password_file, "Present password") if own else ""
+    new_password = read_password(password_file, f"New password of {name}", confirm=True)
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        client.users.set_password(name, new_password, old_password=old_password)
+    output.print_result({"name": name}, f"Password of `{name}` changed.")
+
+
+@users_group.command("delete", cls=MutatingCommand)
+@click.argument("name")
+@add_yes_option
+@cluster_option
+@pass_output
+def delete_user(output: Output, name: str, cluster: str) -> None:
+    """Delete a user and its tokens.
+
+    $ quiesce users delete ada
+    """
+    output.confirm_loss(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        client.users.delete(name)
+    output.print_result({"name": name}, f"User `{name}` deleted.")
+
+
+@users_group.command("token", cls=MutatingCommand)
+@click.argument("name")
+@click.option("--description", default="", help="What the token is for.")
+@click.option(
+    "--expires", "ttl_ms", type=DURATION, default=0, help="Time until it expires, for example 90d.  [default: never]"
+)
+@cluster_option
+@pass_output
+def create_token(output: Output, name: str, description: str, ttl_ms: int, cluster: str) -> None:
+    """Create a token for a program, and print it.
+
+    $ quiesce users token shop --description "web server"
+
+    The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
+    output.print_result({"token": created.token, **fields_to_json(created.info, "id", "expires_ms")}, created.token)
+
+
+@users_group.command("revoke", cls=MutatingCommand)
+@click.argument("name")
+@click.option("--token", "token_id", default="", metavar="ID", help="Only the token whose id begins so.")
+@cluster_option
+@pass_output
+def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> None:
+    """End all tokens of a user, for example after one has leaked.
+
+    $ quiesce users revoke shop
+
+    `quiesce users --output wide` lists the tokens.
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        client.users.revoke_tokens(name, token_id)
+    subject = f"Token {token_id}" if token_id else "All tokens"
+    output.print_result({"name": name, "token": token_id or None}, f"{subject} of `{name}` revoked.")
+
+
+@click.command(name="login")
+@click.argument("user")
+@password_option
+@cluster_option
+@pass_output
+def login(output: Output, user: str, password_file: TextIO | None, cluster: str) -> None:
+    """Log in to a cluster with users.
+
+    $ quiesce login ada
+
+    The context of the cluster keeps a token for a week. All commands and programs that use its addresses present it.
+    """
+    name, _ = _find_tls_context(cluster)
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        token = client.users.log_in(user, read_password(password_file))
+    with Client(cluster, timeout_s=TIMEOUT_S, token=token.token) as client:
+        _store_token(name, token.token, client.admin.members().cluster_id)
+    output.print_result(
+        {"user": user, "context": name, **fields_to_json(token.info, "id", "expires_ms")},
+        f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. Context `{name}` has the token.",
+    )
+
+
+@click.command(name="logout")
+@cluster_option
+@pass_output
+def logout(output: Output, cluster: str) -> None:
+    """End the log-in, and remove its token from the context.
+
+    $ quiesce logout
+    """
+    name, context = _find_tls_context(cluster)
+    if context.token:
+        # The token may have expired, or may be revoked.
+        with (
+            Client(cluster, timeout_s=TIMEOUT_S, token=context.token) as client,
+            contextlib.suppress(NotAuthenticated, UnknownToken),
+        ):
+            client.users.revoke_tokens()
+        _store_token(name, "")
+    output.print_result({"context": name}, f"Logged out of context `{name}`.")
+
+
+def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
+    """Return the name and the context with these addresses. It must have a certificate."""
+    named_context = find_context_by_address(cluster)
+    if named_context is None or not named_context[1].ca:
+        raise click.UsageError(
+            f"No context has the address {cluster} and a certificate. Add one first: "
+            f"quiesce context add NAME --cluster {cluster} --coordinator HOST:PORT --ca ca.crt"
+        )
+    return named_context
+
+
+def _store_token(context_name: str, token: str, cluster_id: str = "") -> None:
+    contexts = read_contexts()
+    context = contexts.contexts[context_name]
+    # If the context has the id of another cluster, commands must still warn.
+    stored_cluster_id = context.cluster_id or cluster_id
+    contexts.contexts[context_name] = msgspec.structs.replace(context, token=token, cluster_id=stored_cluster_id)
+    write_contexts(contexts)

@@ -1,0 +1,116 @@
+"""Finds the statements that destroy data without naming it, and says how much would be lost."""
+
+from __future__ import annotations
+
+import re
+
+from quiesce.client import Client
+from quiesce.errors import QuiesceError
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.console_statements import DropDatabase
+from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
+from quiesce.sql.planner import plan_target
+from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
+from quiesce.sql.syntax import ClassTarget, ClusterTarget, Delete, IndexTarget, QueryTarget, Target, Truncate, Update
+from quiesce.text import escape_to_single_line, format_amount
+from quiesce_tools.cli.commands.databases import describe_database_loss
+from quiesce_tools.cli.console.session import ConsoleSession
+from quiesce_tools.cli.options import LONG_TIMEOUT_S
+
+
+def is_destructive(statement: Statement) -> bool:
+    """Return whether a statement drops something, or deletes or changes all records of its target."""
+    match statement:
+        case DropDatabase() | DropClass() | DropCluster() | DropIndex() | DropProperty():
+            return True
+        case Truncate(target=target) | Update(target=target, where=None) | Delete(target=target, where=None):
+            return _selects_all_records(target)
+    return False
+
+
+def _selects_all_records(target: Target) -> bool:
+    if isinstance(target, QueryTarget):
+        return (
+            target.select.where is None
+            and target.select.target is not None
+            and _selects_all_records(target.select.target)
+        )
+    return isinstance(target, ClassTarget | ClusterTarget | IndexTarget)
+
+
+def describe_statement_loss(statement: Statement, session: ConsoleSession) -> str:
+    """Return what a destructive statement would destroy, for `Output.confirm_loss`.
+
+    Raises:
+        QuiesceError: the statement names something that does not exist.
+    """
+    match statement:
+        case DropDatabase(address) if address is not None and address.cluster:
+            with Client(address.cluster, timeout_s=LONG_TIMEOUT_S) as client:
+                return f"{describe_database_loss(client.database(address.name))} Its cluster is {address.cluster}."
+        case DropDatabase(address):
+            database = session.client.database(address.name if address else session.database_name)
+            return f"{describe_database_loss(database)} Its cluster is {session.cluster}."
+    catalog = session.fetch_catalog()
+    if isinstance(statement, DropClass | DropCluster | DropIndex | DropProperty):
+        # With IF EXISTS there may be nothing to drop.
+        return _describe_drop(statement, catalog) if plan_schema_changes(statement, catalog) else ""
+    if not isinstance(statement, Update | Delete | Truncate):
+        raise TypeError(statement)
+    # This raises an error if the target does not exist.
+    plan_target(statement.target, None, catalog)
+    verb = "changes" if isinstance(statement, Update) else "deletes"
+    limit = None if isinstance(statement, Truncate) else statement.limit
+    limit_text = "" if limit is None else f"up to {limit:,} of "
+    return f"This {verb} {limit_text}{_describe_target(statement.target, catalog)}."
+
+
+def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty, catalog: Catalog) -> str:
+    match statement:
+        case DropClass(name):
+            records = format_amount(catalog.count_records(catalog.list_cluster_ids(name)), "records")
+            return f"This deletes class `{name}` with {records}."
+        case DropCluster(name):
+            return f"This deletes record cluster `{name}` with {format_amount(catalog.get_cluster(name).records, 'records')}."
+        case DropIndex(name):
+            return f"This deletes index `{name}`. The records stay."
+        case DropProperty(class_name, name):
+            return f"This deletes property `{class_name}.{name}` with its constraints. The values in records stay."
+
+
+def _describe_target(target: Target, catalog: Catalog) -> str:
+    match target:
+        case ClassTarget(name):
+            return (
+                f"{format_amount(catalog.count_records(catalog.list_cluster_ids(name)), 'records')} of class `{name}`"
+            )
+        case ClusterTarget(name):
+            return f"{format_amount(catalog.get_cluster(name).records, 'records')} of record cluster `{name}`"
+        case IndexTarget(name):
+            return f"all records of index `{name}`"
+        case _:
+            return "all records that its query returns"
+
+
+_DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE", re.IGNORECASE)
+_MAX_LISTED_LOSSES = 10
+
+
+def describe_script_loss(pieces: list[ScriptStatement]) -> str:
+    """Return the destructive statements of a script, for `Output.confirm_loss`. It asks once, before the script runs."""
+    losses = []
+    for piece in pieces:
+        if not _DESTRUCTIVE.match(piece.text):
+            continue
+        try:
+            if is_destructive(parse_statement(piece.text)):
+                losses.append(f"Line {piece.line} destroys data: `{escape_to_single_line(piece.text)}`.")
+        except QuiesceError:
+            # The error is reported when the script gets there.
+            continue
+    overflow_line = (
+        [f"{len(losses) - _MAX_LISTED_LOSSES:,} more statements destroy data."]
+        if len(losses) > _MAX_LISTED_LOSSES
+        else []
+    )
+    return "\n".join([*losses[:_MAX_LISTED_LOSSES], *overflow_line])

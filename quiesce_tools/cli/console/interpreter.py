@@ -1,0 +1,604 @@
+"""Executes statements and scripts, and prints their results in the wording of OrientDB's console.
+
+EXPORT, IMPORT and BACKUP run the corresponding commands of the shell.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar, assert_never, cast, get_args
+
+import click
+
+from quiesce.client import BlockingBackups, Client
+from quiesce.errors import (
+    InvalidRequest,
+    QuiesceError,
+    StatementNotSupported,
+    UnfitValue,
+    UnknownRecord,
+    UnreadableScript,
+)
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.console_statements import (
+    Browse,
+    Connect,
+    ConsoleStatement,
+    CreateDatabase,
+    DatabaseAddress,
+    Disconnect,
+    DisplayRecord,
+    DropDatabase,
+    Exit,
+    Help,
+    ListStatement,
+    LoadRecord,
+    SetSetting,
+    ShowInfo,
+    ShowSetting,
+    TransferStatement,
+)
+from quiesce.sql.parser import Statement, parse_statement, split_script
+from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
+from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.schema_statements import (
+    AlterClass,
+    AlterCluster,
+    AlterProperty,
+    CreateClass,
+    CreateCluster,
+    CreateIndex,
+    CreateProperty,
+    DropClass,
+    DropCluster,
+    DropIndex,
+    DropProperty,
+    SchemaStatement,
+)
+from quiesce.sql.syntax import (
+    CreateEdge,
+    CreateVertex,
+    Delete,
+    DeleteEdgesBetween,
+    Explain,
+    Insert,
+    RecordStatement,
+    Select,
+    Truncate,
+    Update,
+)
+from quiesce_core.orientdb.options import parse_import_options
+from quiesce_tools.cli.console import display
+from quiesce_tools.cli.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
+from quiesce_tools.cli.console.database_check import check_database
+from quiesce_tools.cli.console.display import format_record, format_record_json, format_result_table, row_to_json
+from quiesce_tools.cli.console.session import ConsoleSession
+from quiesce_tools.cli.options import LONG_TIMEOUT_S
+from quiesce_tools.cli.output import Output
+
+
+class Interpreter:
+    """Executes the statements of one session, and prints the results to one output."""
+
+    def __init__(self, session: ConsoleSession, output: Output) -> None:
+        self._session = session
+        self._output = output
+
+    def run(self, statement: Statement) -> bool:
+        """Execute one statement. Return False after EXIT.
+
+        Raises:
+            QuiesceError: the statement failed.
+            click.Abort: the user did not confirm it.
+        """
+        if is_destructive(statement):
+            self._output.confirm_loss(lambda: describe_statement_loss(statement, self._session))
+        if isinstance(statement, _RECORD_STATEMENTS):
+            run_record_statement(cast("RecordStatement", statement), self._session, self._output)
+        elif isinstance(statement, _SCHEMA_STATEMENTS):
+            run_schema_statement(cast("SchemaStatement", statement), self._session, self._output)
+        else:
+            self._run_console_statement(cast("ConsoleStatement | Select | Explain", statement))
+        return not isinstance(statement, Exit)
+
+    def _run_console_statement(self, statement: ConsoleStatement | Select | Explain) -> None:
+        match statement:
+            case Select():
+                self._run_select(statement)
+            case Explain(select):
+                lines = explain_plan(plan_query(select, self._session.fetch_catalog()), sort_rows=MAX_SORT_ROWS)
+                self._output.print_result({"plan": lines}, "\n".join(lines))
+            case Connect() | Disconnect() | CreateDatabase() | DropDatabase():
+                self._run_database_statement(statement)
+            case ListStatement(object_kind):
+                self._print_listing(object_kind)
+            case ShowInfo(object_kind, name):
+                self._print_info(object_kind, name)
+            case Browse(target, limit):
+                self._run_select(Select(target=target, limit=limit))
+            case LoadRecord() | DisplayRecord():
+                self._show_record(statement)
+            case TransferStatement():
+                self._run_transfer_statement(statement)
+            case SetSetting() | ShowSetting():
+                self._set_or_show_setting(statement)
+            case Help(topic):
+                self._output.print_result({"help": topic}, display.format_help(topic))
+            case Exit():
+                pass
+            case _:
+                assert_never(statement)
+
+    # --- queries
+
+    def _run_select(self, statement: Select) -> None:
+        session, started_s = self._session, time.monotonic()
+        count, has_more = self._print_rows(session.client.query(session.database_name, statement))
+        seconds = time.monotonic() - started_s
+        text = f"\n{count} item(s) found. Query executed in {seconds:.3f} sec(s)."
+        if has_more:
+            more_text = f"LIMIT EXCEEDED: resultset contains more items not displayed (limit={count})"
+            text = f"\n{more_text}; SET LIMIT changes that.{text}"
+        self._output.print_result({"rows": count, "more": has_more}, text)
+
+    def _print_rows(self, rows: Iterator[Row]) -> tuple[int, bool]:
+        """Show rows up to the limit. Return their number, and whether there are more. Output for programs has all."""
+        settings, session = self._session.settings, self._session
+        limit = -1 if self._output.structured else settings.limit
+        session.result = []
+        table: list[Row] = []
+        count = 0
+        for row in rows:
+            if count == limit:
+                self._print_result_table(table, count)
+                return count, True
+            count += 1
+            if self._output.structured:
+                self._output.print_document(row_to_json(row))
+                continue
+            table.append(row)
+            if len(session.result) < _MAX_TABLE_ROWS:
+                session.result.append(row)
+            if len(table) == _MAX_TABLE_ROWS:
+                self._print_result_table(table, count)
+                table = []
+        self._print_result_table(table, count)
+        return count, False
+
+    def _print_result_table(self, rows: list[Row], rows_so_far: int) -> None:
+        if rows:
+            self._output.print_text(
+                "\n" + format_result_table(rows, rows_so_far - len(rows), width=self._session.settings.width)
+            )
+
+    def _show_record(self, statement: LoadRecord | DisplayRecord) -> None:
+        session = self._session
+        if isinstance(statement, LoadRecord):
+            records = session.client.get(session.database_name, [statement.rid])
+            if not records:
+                raise UnknownRecord(rid=statement.rid, database=session.database_name)
+            session.record = RecordRow.from_record(records[statement.rid])
+        else:
+            if not 0 <= statement.number < len(session.result):
+                raise InvalidRequest(
+                    detail=f"the last result has {len(session.result)} rows that can be displayed, from 0; "
+                    f"none is number {statement.number}"
+                )
+            row = session.result[statement.number]
+            if not isinstance(row, RecordRow):
+                self._output.print_result(
+                    row_to_json(row), "\n".join(f"{name}: {value}" for name, value in row.items())
+                )
+                return
+            session.record = row
+        self._output.print_result(row_to_json(session.record), format_record_json(session.record))
+
+    # --- databases
+
+    def _run_database_statement(self, statement: Connect | Disconnect | CreateDatabase | DropDatabase) -> None:
+        session = self._session
+        match statement:
+            case Connect(database):
+                self._warn_ignored_options(database)
+                database_name = self._call_on_database_cluster(
+                    database, lambda client: client.database(database.name).name if database.name else None
+                )
+                session.use_database(database_name)
+                self._print_current_database("")
+            case Disconnect():
+                session.use_database(None)
+                self._output.print_result({"database": None}, "OK")
+            case CreateDatabase(database):
+                self._warn_ignored_options(database)
+                self._call_on_database_cluster(database, lambda client: client.create_database(database.name))
+                session.use_database(database.name)
+                self._print_current_database("Database created successfully.\n\n")
+            case DropDatabase(dropped):
+                self._drop_database(dropped)
+
+    def _call_on_database_cluster(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
+        """Call `action` with a client of the database's cluster. If another cluster is named, the session moves to it."""
+        return (
+            self._session.switch_cluster(database.cluster, action) if database.cluster else action(self._session.client)
+        )
+
+    def _drop_database(self, database: DatabaseAddress | None) -> None:
+        session = self._session
+        name = database.name if database else session.database_name
+        in_use = session.database == name
+        if database is not None:
+            self._warn_ignored_options(database)
+        if database is None or not database.cluster:
+            cluster = session.cluster
+            session.client.drop_database(name)
+        else:
+            # The session stays at its cluster. Otherwise the next DROP DATABASE would affect the other cluster.
+            cluster = database.cluster
+            with Client(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+                if in_use:
+                    # A client knows the id of its cluster after the first call. Compare the ids before the database is
+                    # dropped.
+                    client.database(name)
+                    session.client.database(name)
+                    in_use = client.cluster_id == session.client.cluster_id
+                client.drop_database(name)
+        if in_use:
+            session.use_database(None)
+        self._output.print_result({"dropped": name, "cluster": cluster}, f"Database '{name}' deleted successfully")
+
+    def _print_current_database(self, prefix: str) -> None:
+        """Print the open database and its cluster."""
+        session = self._session
+        text = f"Current database is: {session.database}" if session.database else "No database is in use"
+        json_form = {"database": session.database, "cluster": session.cluster}
+        self._output.print_result(json_form, f"{prefix}{text} (cluster {session.first_address})")
+
+    def _warn_ignored_options(self, database: DatabaseAddress) -> None:
+        if database.ignored_parts:
+            self._output.print_message(f"Note: without effect: {'; '.join(database.ignored_parts)}.")
+
+    def _print_listing(self, object_kind: str) -> None:
+        width = self._session.settings.width
+        if object_kind == "DATABASES":
+            text, json_form = display.describe_databases(self._session.client.list_databases())
+        elif object_kind == "PROPERTIES":
+            settings = self._session.settings
+            json_form = {"limit": settings.limit, "width": settings.width}
+            text = "\n".join(f"{name} = {value}" for name, value in json_form.items())
+        else:
+            describe = {
+                "CLUSTERS": display.describe_record_clusters,
+                "CLASSES": display.describe_classes,
+                "INDEXES": display.describe_indexes,
+            }[object_kind]
+            text, json_form = describe(self._session.fetch_catalog(), width)
+        self._output.print_result(json_form, text)
+
+    def _print_info(self, object_kind: str, name: str) -> None:
+        catalog, width = self._session.fetch_catalog(), self._session.settings.width
+        match object_kind:
+            case "CLASS":
+                text, json_form = display.describe_class(catalog, name, width)
+            case "PROPERTY":
+                text, json_form = display.describe_property(catalog, name)
+            case "CLUSTER":
+                text, json_form = display.describe_record_cluster(catalog, name)
+            case "INDEX":
+                text, json_form = display.describe_index(catalog, name)
+            case _:
+                text, json_form = display.describe_database(catalog, width)
+        self._output.print_result(json_form, text)
+
+    # --- other commands
+
+    def _run_transfer_statement(self, statement: TransferStatement) -> None:
+        session, output = self._session, self._output
+        match statement.verb, statement.subject:
+            case "EXPORT", "DATABASE":
+                export_database(session, output, statement.arguments)
+            case "EXPORT", "SCHEMA":
+                export_schema(session, output, statement.arguments)
+            case "EXPORT", _:
+                export_record(session, output, statement.arguments)
+            case "IMPORT", _:
+                import_database(session, output, statement.arguments)
+            case "BACKUP", _:
+                backup_database(session, output, statement.arguments)
+            case "RESTORE", _:
+                refuse_restore_database()
+            case _:
+                if statement.arguments.lower() not in ("", "-v"):
+                    raise InvalidRequest(detail=f"CHECK DATABASE takes no `{statement.arguments}`")
+                check_database(session, output)
+
+    def _set_or_show_setting(self, statement: SetSetting | ShowSetting) -> None:
+        settings = self._session.settings
+        values: dict[str, Any] = {"limit": settings.limit, "width": settings.width}
+        if statement.name not in values:
+            raise UnfitValue(detail=f"there is no setting `{statement.name}`; there are limit and width")
+        if isinstance(statement, SetSetting):
+            try:
+                value = int(statement.value)
+            except ValueError:
+                raise UnfitValue(detail=f"`{statement.value}` is not a number for {statement.name}") from None
+            if value < (-1 if statement.name == "limit" else 40):
+                raise UnfitValue(detail=f"{value} is too small for {statement.name}")
+            setattr(settings, statement.name, value)
+            values[statement.name] = value
+        value = values[statement.name]
+        self._output.print_result({statement.name: value}, f"{statement.name} = {value}")
+
+
+# Maximum number of new records to show. The total is always shown.
+_MAX_LISTED_RECORDS = 20
+_VERBS: dict[type, str] = {
+    Insert: "Inserted record",
+    CreateVertex: "Created vertex",
+    CreateEdge: "Created edge",
+    Update: "Updated",
+    Delete: "Delete",
+    DeleteEdgesBetween: "Delete",
+    Truncate: "Truncated",
+}
+
+
+def run_record_statement(statement: RecordStatement, session: ConsoleSession, output: Output) -> None:
+    """Execute a statement that changes records.
+
+    Raises:
+        PartlyApplied: the statement failed after it had changed some records.
+        QuiesceError: the statement failed, and no record was changed.
+    """
+    started_s = time.monotonic()
+    result = session.client.command(session.database_name, statement)
+    seconds = f"{time.monotonic() - started_s:.3f} sec(s)."
+    verb = _VERBS[type(statement)]
+    if isinstance(statement, Insert | CreateVertex | CreateEdge):
+        lines = [f"{verb} '{format_record(record)}' in {seconds}" for record in result.records[:_MAX_LISTED_RECORDS]]
+        if result.count != 1:
+            lines.append(f"{verb}(s) {result.count} in {seconds}")
+        records = [
+            {key: value for key, value in row_to_json(record).items() if key != "type"} for record in result.records
+        ]
+        output.print_result({"count": result.count, "records": records}, "\n".join(lines))
+    else:
+        output.print_result({"count": result.count}, f"{verb} record(s) '{result.count}' in {seconds}")
+
+
+def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, output: Output) -> None:
+    """Execute a statement that changes the schema.
+
+    Raises:
+        QuiesceError: the statement failed, and the schema was not changed.
+    """
+    changed_database = session.client.command(session.database_name, statement).database
+    if changed_database is None:
+        output.print_result({"changed": False}, "Nothing to do.")
+        return
+    text, details = _describe_schema_change(statement, Catalog(changed_database))
+    output.print_result({"changed": True, **details}, text)
+
+
+def _describe_schema_change(statement: SchemaStatement, catalog: Catalog) -> tuple[str, dict[str, Any]]:
+    match statement:
+        case CreateClass(name):
+            total = len(catalog.database.classes)
+            return f"Class created successfully. Total classes in database now: {total}.", {"class": name}
+        case AlterClass(name):
+            return "Class updated successfully.", {"class": name}
+        case DropClass(name):
+            return "Class removed successfully.", {"class": name}
+        case CreateProperty(class_name, name):
+            total = len(catalog.get_class(class_name).properties)
+            return (
+                f"Property created successfully. Total properties in class now: {total}.",
+                {"property": f"{class_name}.{name}"},
+            )
+        case AlterProperty(class_name, name):
+            return "Property updated successfully.", {"property": f"{class_name}.{name}"}
+        case DropProperty(class_name, name):
+            return "Property removed successfully.", {"property": f"{class_name}.{name}"}
+        case CreateCluster(name):
+            cluster_id = catalog.get_cluster(name).id
+            return f"Cluster created correctly with id #{cluster_id}.", {"cluster": name, "id": cluster_id}
+        case AlterCluster(name):
+            return "Cluster updated successfully.", {"cluster": name}
+        case DropCluster(name):
+            return "Cluster correctly removed.", {"cluster": name}
+        case CreateIndex(name):
+            return f"Created index '{name}' successfully.", {"index": name}
+        case DropIndex(name):
+            return f"Removed index '{name}'.", {"index": name}
+    raise InvalidRequest(detail=f"{type(statement).__name__} changes no schema")
+
+
+_FILE_AND_OPTIONS = re.compile(
+    r"""\s*(?:"(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<plain>[^\s-]\S*))?\s*(?P<rest>.*)""", re.DOTALL
+)
+# Options of OrientDB's BACKUP DATABASE. They have no effect here.
+_BACKUP_OPTIONS = frozenset(("-incremental", "-compressionlevel", "-buffersize"))
+
+
+def split_file_and_options(arguments: str) -> tuple[str, str]:
+    """Split arguments into the file name, with or without quotes, and the options after it."""
+    matched = _FILE_AND_OPTIONS.match(arguments)
+    if matched is None:
+        return "", arguments.strip()
+    return matched["double"] or matched["single"] or matched["plain"] or "", matched["rest"].strip()
+
+
+def export_database(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute EXPORT DATABASE [file] [-options]."""
+    from quiesce_tools.cli.commands.export import run_export
+
+    file, options = split_file_and_options(arguments)
+    _run_click_command(
+        run_export,
+        output,
+        [
+            session.database_name,
+            *([file] if file else []),
+            *_build_options_argument(options),
+            "--cluster",
+            session.cluster,
+        ],
+    )
+
+
+def export_schema(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute EXPORT SCHEMA [file]: an export without records. It can be imported like any export."""
+    file, options = split_file_and_options(arguments)
+    if options:
+        raise InvalidRequest(detail=f"EXPORT SCHEMA takes a file, and no options: `{options}`")
+    name = file or f"{session.database_name}-schema"
+    export_database(session, output, f'"{name}" -excludeAll -includeSchema=true')
+
+
+def export_record(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute EXPORT RECORD json: print the record that was last loaded or displayed."""
+    if arguments.lower() not in ("", "json"):
+        raise StatementNotSupported(what=f"EXPORT RECORD {arguments}", instead=": json is the only form")
+    if session.record is None:
+        raise InvalidRequest(detail="there is no current record: LOAD RECORD #12:3 makes one the current one")
+    text = format_record_json(session.record)
+    output.print_result({"rid": str(session.record.rid), "json": text}, text)
+
+
+def import_database(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute IMPORT DATABASE file [-options] into the open database.
+
+    Without -merge=true, the database must have no records. The import replaces it after the whole file is imported and
+    checked. Until then, and if the import fails, the database stays as it is.
+    """
+    from quiesce_tools.cli.commands.import_ import run_import
+
+    file, options = split_file_and_options(arguments)
+    if not file:
+        raise InvalidRequest(detail="IMPORT DATABASE takes the name of a file")
+    replace_flags = [] if parse_import_options(options).merge else ["--replace-empty"]
+    _run_click_command(
+        run_import,
+        output,
+        [
+            file,
+            "--database",
+            session.database_name,
+            *replace_flags,
+            *_build_options_argument(options),
+            "--cluster",
+            session.cluster,
+        ],
+    )
+
+
+def backup_database(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute BACKUP DATABASE: the coordinator takes a snapshot of one replica while the others continue to serve."""
+    from quiesce_tools.cli.commands.backup import follow_backup
+
+    file, options = split_file_and_options(arguments)
+    for option in options.split():
+        if option.partition("=")[0].lower() not in _BACKUP_OPTIONS:
+            raise InvalidRequest(detail=f"BACKUP DATABASE takes no `{option}`")
+    if file:
+        output.print_message(
+            f"Note: `{file}` is not written. The snapshot goes into the repository of the coordinator."
+        )
+    if options:
+        output.print_message(f"Note: without effect: {options}. Snapshots are always incremental and compressed.")
+    # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
+    # cluster.
+    session.fetch_catalog()
+    with BlockingBackups(session.coordinator) as backups:
+        responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
+        follow_backup(output, session.coordinator, responses)
+
+
+def refuse_restore_database() -> None:
+    """Refuse RESTORE DATABASE, and explain how to restore.
+
+    Raises:
+        StatementNotSupported: always.
+    """
+    raise StatementNotSupported(
+        what="RESTORE DATABASE",
+        instead=": a restore makes a new cluster, by the shell's `quiesce restore` (`quiesce snapshots` shows of what)",
+    )
+
+
+def _build_options_argument(options: str) -> list[str]:
+    return ["--options", options] if options else []
+
+
+def _run_click_command(command: click.Command, output: Output, arguments: Sequence[str]) -> None:
+    """Run a command of the shell.
+
+    Raises:
+        QuiesceError: the command failed.
+        InvalidRequest: the arguments are wrong.
+    """
+    try:
+        command.main(list(arguments), prog_name=f"quiesce {command.name}", obj=output, standalone_mode=False)
+    except click.ClickException as error:
+        raise InvalidRequest(detail=error.format_message()) from None
+
+
+MAX_SCRIPT_BYTES = 64 << 20
+
+
+def read_script(path: Path | None) -> str:
+    """Return the text of a script. Without a path, read standard input.
+
+    Raises:
+        UnreadableScript: the script cannot be read, is not UTF-8, or is too large.
+    """
+    name = "standard input" if path is None else str(path)
+    try:
+        if path is None:
+            content = sys.stdin.buffer.read(MAX_SCRIPT_BYTES + 1)
+        else:
+            with path.open("rb") as file:
+                content = file.read(MAX_SCRIPT_BYTES + 1)
+        if len(content) > MAX_SCRIPT_BYTES:
+            raise UnreadableScript(path=name, detail=f"it has over {MAX_SCRIPT_BYTES >> 20} MiB")
+        return content.decode()
+    except OSError as error:
+        raise UnreadableScript(path=name, detail=error.strerror or error) from None
+    except UnicodeDecodeError as error:
+        raise UnreadableScript(path=name, detail=f"byte {error.start} is not valid UTF-8") from None
+
+
+def run_script(script: str, session: ConsoleSession, output: Output) -> None:
+    """Run the statements of a script until EXIT or the first error.
+
+    Raises:
+        ConfirmationRequired: a statement is destructive, there was no `--yes`, and there is no terminal to ask on.
+            Nothing has been executed.
+        click.Abort: the answer was not yes. Nothing has been executed.
+        QuiesceError: a statement failed. The statements before it have been executed.
+    """
+    pieces = list(split_script(script))
+    # A single statement is confirmed when it runs, because only then it is known what it destroys.
+    if len(pieces) > 1:
+        output.confirm_loss(lambda: describe_script_loss(pieces))
+        output.confirmed = True
+    interpreter = Interpreter(session, output)
+    for piece in pieces:
+        statement = parse_statement(piece.text, line=piece.line, column=piece.column)
+        try:
+            if not interpreter.run(statement):
+                return
+        except QuiesceError:
+            if len(pieces) > 1:
+                output.print_message(f"The statement in line {piece.line} failed:")
+            raise
+
+
+# Maximum number of rows in one table. A longer result is split into several tables.
+_MAX_TABLE_ROWS = 1_000
+Result = TypeVar("Result")
+_RECORD_STATEMENTS = get_args(RecordStatement)
+_SCHEMA_STATEMENTS = get_args(SchemaStatement)

@@ -1,0 +1,86 @@
+"""The state of a console session, and its connection to the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from quiesce.client import Client
+from quiesce.errors import NoDatabaseChosen
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.rows import RecordRow, Row
+from quiesce_tools.cli.options import LONG_TIMEOUT_S
+
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class ConsoleSettings:
+    """The settings that SET changes.
+
+    `limit` is the maximum number of rows to show (-1: all), `width` the maximum length of a line.
+    """
+
+    limit: int = 20
+    width: int = 150
+
+
+@dataclass(slots=True)
+class ConsoleSession:
+    """The cluster and coordinator of a console session, the open database, and the last result.
+
+    `cluster` is the address as the user entered it, `host:port,…`.
+    """
+
+    client: Client
+    cluster: str
+    coordinator: str
+    database: str | None = None
+    settings: ConsoleSettings = field(default_factory=ConsoleSettings)
+    result: list[Row] = field(default_factory=list)
+    record: RecordRow | None = None
+
+    @property
+    def database_name(self) -> str:
+        """The name of the open database.
+
+        Raises:
+            NoDatabaseChosen: no database is open.
+        """
+        if self.database is None:
+            raise NoDatabaseChosen
+        return self.database
+
+    @property
+    def first_address(self) -> str:
+        """The address of the cluster in the prompt: the first host and port."""
+        return self.cluster.partition(",")[0]
+
+    def use_database(self, database: str | None) -> None:
+        """Open another database, or close the current one with None."""
+        self.database, self.result, self.record = database, [], None
+
+    def switch_cluster(self, cluster: str, action: Callable[[Client], Result]) -> Result:
+        """Call `action` with a client of another cluster, and switch to that cluster with no open database.
+
+        If `action` fails, the session does not change.
+        """
+        client = Client(cluster, timeout_s=LONG_TIMEOUT_S)
+        try:
+            result = action(client)
+        except BaseException:
+            client.close()
+            raise
+        self.client.close()
+        self.client, self.cluster = client, cluster
+        self.use_database(None)
+        return result
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.client.close()
+
+    def fetch_catalog(self) -> Catalog:
+        """Read the definition of the open database."""
+        return Catalog(self.client.database(self.database_name))

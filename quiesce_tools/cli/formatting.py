@@ -1,0 +1,207 @@
+"""Snapshots, backup jobs, and the impact of a backup on clients, as text."""
+
+from __future__ import annotations
+
+import getpass
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from quiesce.text import (
+    escape_to_single_line,
+    format_amount,
+    format_duration,
+    format_protection,
+    format_size,
+    format_time,
+    format_time_of_day,
+)
+from quiesce.v1.backup_pb2 import Job, JobEvent, JobProgress
+from quiesce.v1.database_pb2 import Database, IndexBuild, IndexDefinition
+from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
+from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_tools.cli.output import Output, StagedProgress
+from quiesce_tools.json_forms import fields_to_json, format_job_state, impact_to_json
+
+
+def format_index_status(database: Database, index: IndexDefinition) -> str:
+    """Return why an index cannot be used or is being rebuilt, for a list of indexes, or an empty string."""
+    if index.build.failure:
+        return f" (not built: {index.build.failure} {index.build.fields.get('key', '')}".rstrip() + ")"
+    if index.HasField("build"):
+        return f" (being built: {format_amount(index.build.records, 'records')})"
+    if (rebuild := database.rebuilds.get(index.name)) is not None:
+        if rebuild.failure:
+            return f" (in use, but {format_duplicate_key(rebuild)})"
+        return f" (in use, being rebuilt: {format_amount(rebuild.records, 'records')})"
+    return "" if index.maintained else " (definition only)"
+
+
+def format_duplicate_key(rebuild: IndexBuild) -> str:
+    """Return the duplicate key at which the rebuild of an index waits."""
+    return "records {rid} and {other} have the same key {key}".format_map(rebuild.fields)
+
+
+def get_os_user_name() -> str:
+    """Return the name of the user, which other operators see."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        # A container may run with a user id that has no name.
+        return "somebody"
+
+
+def format_properties(values: Mapping[str, object]) -> str:
+    """Return one line for each property, such as `Databases: all`. Properties without a value have none."""
+    labeled_values = {f"{name}:": escape_to_single_line(str(value)) for name, value in values.items() if value}
+    width = max(map(len, labeled_values), default=0)
+    return "\n".join(f"{name:<{width}} {value}" for name, value in labeled_values.items())
+
+
+def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
+    """Return a snapshot in the form that `format_properties` prints."""
+    taken_ms = summary.log_position.time_ms
+    # The clocks of two machines may differ.
+    stored_after = format_duration(max(summary.ended_ms - taken_ms, 0) / 1000)
+    return {
+        "Snapshot": summary.id,
+        "Content id": summary.content_id,
+        "Log position": f"term {summary.log_position.term}, index {summary.log_position.index}",
+        "Replica": f"node {summary.node_id} of cluster {summary.cluster_name or summary.cluster_id}",
+        "Cluster id": summary.cluster_id,
+        "Taken": f"{format_time(taken_ms)}, stored {stored_after} later",
+        "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
+        "Records": f"{summary.records:,} in {format_amount(summary.pages, 'pages')}, "
+        f"{summary.pages_uploaded:,} of them uploaded",
+        "Size": f"{format_size(summary.bytes_raw)}, uploaded {format_size(summary.bytes_uploaded)}",
+        "Verified": format_time(summary.verified_ms) if summary.verified_ms else "never",
+        "Trigger": f"policy {summary.policy}" if summary.policy else "manual",
+        "Pinned": summary.pinned,
+        "Protection": format_snapshot_protection(summary),
+    }
+
+
+def format_snapshot_protection(summary: SnapshotSummary) -> str:
+    """Return the protection of a snapshot's repository. It is empty if the coordinator is too old to report it."""
+    protection = summary.protection
+    return format_protection(protection.encrypted, protection.lock_days) if summary.HasField("protection") else ""
+
+
+def format_confirming_replicas(content_id: str, replica_content_ids: Mapping[str, str] | None) -> str:
+    """Return which replicas had the same records as the snapshot at its log position."""
+    replicas = sorted((replica_content_ids or {}).items(), key=lambda replica: int(replica[0]))
+    matching = ", ".join(node for node, replica_content_id in replicas if replica_content_id == content_id)
+    diverged = ", ".join(
+        f"node {node} has {replica_content_id[:16]}"
+        for node, replica_content_id in replicas
+        if replica_content_id != content_id
+    )
+    return f"{f'node {matching}' if matching else 'no replica'}{f'; diverged: {diverged}' if diverged else ''}"
+
+
+def build_impact_properties(impact: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return the impact in the form that `format_properties` prints. Unknown values have no line."""
+    if not impact:
+        return {}
+    lines = {}
+    for kind in ("reads", "writes"):
+        during, before = (_format_latency(impact.get(period), kind) for period in ("during", "before"))
+        if during:
+            lines[kind.capitalize()] = f"{during}{f' (before: {before})' if before else ''}"
+    if impact.get("budget_ms"):
+        budget, over_budget = (format_duration(impact[name] / 1000) for name in ("budget_ms", "over_budget_ms"))
+        minimum, maximum = (f"{format_size(impact[name])}/s" for name in ("min_rate", "max_rate"))
+        lines["Budget"] = f"p99 {budget}, exceeded for {over_budget}; read rate {minimum} to {maximum}"
+    return lines
+
+
+def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
+    """Return the latency of `reads` or `writes`; empty if there were none."""
+    if not latencies or not latencies[kind]["calls"]:
+        return ""
+    return ", ".join(f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
+
+
+def format_job_problems(job: Job) -> str:
+    """Return the problems of a job in one line; empty if there are none."""
+    parts = [job.error_message] if job.error_message else []
+    if job.diverged_nodes:
+        parts.append(f"diverged: node {format_diverged_nodes(job)}")
+    return "; ".join(parts)
+
+
+def format_job(job: Job) -> str:
+    """Return a job as text: its properties, its problems and its steps."""
+    lines = {
+        "Backup": f"{job.id}, {format_job_state(job)}",
+        "Policy": job.policy,
+        "Node": job.node_id,
+        "Drained": format_drain_decision(job.drained, job.drained_why) if job.drained_why else "",
+        "Confirmed by": f"{len(job.confirmed_nodes)} of {job.replicas} replicas" if job.confirmed_nodes else "",
+        "Read again": job.reread_why,
+        "Snapshot": job.snapshot_id,
+        "Repository": job.repository,
+        "Started": format_time(job.started_ms),
+        "Ended": format_time(job.ended_ms) if job.ended_ms else "",
+        "Error": format_job_problems(job),
+        **(build_impact_properties(impact_to_json(job.clients)) if job.HasField("clients") else {}),
+    }
+    return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
+
+
+def format_drain_decision(drained: bool, reason: str) -> str:
+    """Return whether the replica of a backup is drained, and why."""
+    return f"{'yes' if drained else 'no'} ({reason})"
+
+
+def format_job_event(event: JobEvent) -> str:
+    """Return an event of a job as one line."""
+    return f"{format_time_of_day(event.at_ms)}  {event.step:<10} {escape_to_single_line(event.text)}"
+
+
+def format_diverged_nodes(job: Job) -> str:
+    """Return the ids of the nodes that diverged, separated by commas."""
+    return ", ".join(map(str, job.diverged_nodes))
+
+
+def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_count: int = 0) -> None:
+    """Show the current step of a restore with its own bar. With several nodes, `progress` is that of the slowest."""
+    match progress.step:
+        case RestoreStep.RESTORE_STEP_INDEX:
+            bars.show_stage("Build indexes", progress.index_entries, unit="entries")
+        case RestoreStep.RESTORE_STEP_CHECK:
+            bars.show_stage("Check", progress.records_checked, progress.records, "records")
+        case RestoreStep.RESTORE_STEP_COPY:
+            # The first node is loaded, and then copied to the others.
+            bars.show_stage("Copy", progress.node_id, node_count, "nodes")
+        case _:
+            bars.show_stage("Restore", progress.pages_done, progress.pages_total, "pages")
+
+
+class ProgressPrinter:
+    """Prints each event of a job once, and shows a progress bar while pages are written."""
+
+    def __init__(self, output: Output, stack: ExitStack) -> None:
+        self.job = Job()
+        self._output = output
+        self._printed_events = 0
+        self._progress = StagedProgress(output, stack)
+
+    def print_progress(self, response: JobProgress) -> None:
+        """Show one answer of the coordinator."""
+        if not self.job.id:
+            self._output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
+        self.job = response.job
+        for event in response.job.events[self._printed_events :]:
+            details = {
+                "job_id": response.job.id,
+                **fields_to_json(event, "at_ms", "step"),
+                "node_id": response.job.node_id,
+            }
+            self._output.print_message(format_job_event(event), **details)
+        self._printed_events = max(self._printed_events, len(response.job.events))
+        if response.HasField("snapshot") and response.snapshot.pages_total:
+            pages = response.snapshot
+            uploaded = pages.bytes_uploaded if self._output.json else format_size(pages.bytes_uploaded)
+            details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}
+            self._progress.show_stage("Snapshot", pages.pages_done, pages.pages_total, "pages", **details)

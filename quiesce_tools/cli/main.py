@@ -1,0 +1,181 @@
+"""The entry point of the `quiesce` command. It finds the commands, and turns errors into messages and exit codes."""
+
+from __future__ import annotations
+
+import importlib
+import io
+import sys
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Any
+
+import click
+from click.shell_completion import CompletionItem, add_completion_class
+
+from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
+from quiesce_tools.cli.options import (
+    AddressOption,
+    AdvancedOption,
+    build_context_option,
+    build_help_all_option,
+    build_output_option,
+)
+from quiesce_tools.cli.output import Output
+
+# Name, `module:function` under quiesce_tools.cli.commands, and short help. A module is imported only when its command
+# is used, so that `quiesce --help` starts quickly. Neighbours with the same help share a line of it.
+_COMMANDS = {
+    "up": ("up:start_local_cluster", "Start a cluster and a coordinator on this machine."),
+    "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
+    "databases": ("databases:databases_group", "List, create, show and drop databases."),
+    "console": ("console:run_console", "Run SQL and other commands of OrientDB's console."),
+    "import": ("import_:run_import", "Copy a database from or to a file in OrientDB's format."),
+    "export": ("export:run_export", "Copy a database from or to a file in OrientDB's format."),
+    "orientdb": ("orientdb:orientdb_group", "Inspect and compare files in OrientDB's format."),
+    "backup": ("backup:run_backup", "Back up the cluster while it serves."),
+    "restore": ("restore:restore_snapshot", "Restore a snapshot into a new cluster."),
+    "snapshots": ("snapshots:snapshots_group", "List, show, verify, pin and delete snapshots."),
+    "policies": ("policies:policies_group", "Manage scheduled backups."),
+    "jobs": ("backup:jobs_group", "List, watch and cancel backups."),
+    "drills": ("drills:drills_group", "Test that snapshots can be restored."),
+    "repository": ("repository:repository_group", "Create, check, repair and copy repositories."),
+    "context": ("context:context_group", "Name clusters, and choose the current one."),
+    "login": ("users:login", "Log in to a cluster with users, or log out."),
+    "logout": ("users:logout", "Log in to a cluster with users, or log out."),
+    "users": ("users:users_group", "Manage users, their roles and tokens."),
+    "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
+    "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
+    "health": ("health:check_health", "Check whether a node or a coordinator serves."),
+    "doctor": ("doctor:run_doctor", "Find frequent mistakes, and say what to do."),
+    "support-bundle": ("support_bundle:write_support_bundle", "Collect what a maintainer needs to help."),
+    "check": ("check:check_node", "Check the data of a stopped node for damage."),
+    "salvage": ("salvage:salvage_data", "Save the data of one node if most nodes are lost."),
+    "node": ("node:start_node", "Run a daemon."),
+    "coordinator": ("coordinator:start_coordinator", "Run a daemon."),
+    "web": ("web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
+    "completion": ("completion:print_completion_script", "Print the completion script of a shell."),
+}
+_SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
+
+
+class LazyCommandGroup(click.Group):
+    """A group of commands, each of which is imported on first use."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+        """Return the names of the commands."""
+        return list(_COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
+        """Import and return a command; None if there is no command with this name."""
+        if cmd_name not in _COMMANDS:
+            return None
+        module, _, name = _COMMANDS[cmd_name][0].partition(":")
+        return _add_shared_options(getattr(importlib.import_module(f"quiesce_tools.cli.commands.{module}"), name))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command of the first argument. If there is none, suggest similar names."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run a command. Return 141 if the reader of its output has ended, as in `quiesce snapshots | head -1`."""
+        try:
+            return super().invoke(ctx)
+        except BrokenPipeError:
+            # Click would exit with 1, like after an error in Quiesce. The output can no longer be flushed.
+            sys.stdout = None
+            return 141
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """Write the list of commands without importing them."""
+        with formatter.section("Commands"):
+            groups = groupby(_SHORT_HELPS, key=lambda row: row[1])
+            formatter.write_dl([(", ".join(name for name, _ in rows), text) for text, rows in groups])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete the name of a command without importing the commands."""
+        rows = _SHORT_HELPS
+        completions = [CompletionItem(name, help=text) for name, text in rows if name.startswith(incomplete)]
+        return completions + click.Command.shell_complete(self, ctx, incomplete)
+
+
+def _add_shared_options(command: click.Command) -> click.Command:
+    """Add the shared options to a command and its subcommands, so that they may also follow their names."""
+    names = {parameter.name for parameter in command.params}
+    if "context" not in names and any(isinstance(parameter, AddressOption) for parameter in command.params):
+        command.params.append(build_context_option())
+    if "output" not in names:
+        command.params.append(build_output_option())
+    if "help_all" not in names and any(isinstance(parameter, AdvancedOption) for parameter in command.params):
+        command.params.append(build_help_all_option())
+    if isinstance(command, click.Group):
+        for subcommand in command.commands.values():
+            _add_shared_options(subcommand)
+    return command
+
+
+def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+    if not value or ctx.resilient_parsing:
+        return
+    import platform
+    from importlib.metadata import version
+
+    versions = {name: version(name) for name in ("quiesce", "grpcio", "rocksdict")}
+    versions |= {"python": platform.python_version(), "platform": platform.platform()}
+    quiesce_version, *library_versions = (f"{name} {value}" for name, value in versions.items())
+    ctx.ensure_object(Output).print_result(versions, f"{quiesce_version} ({', '.join(library_versions)})")
+    ctx.exit()
+
+
+@click.group(cls=LazyCommandGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
+@click.option(
+    "--version",
+    is_flag=True,
+    expose_value=False,
+    is_eager=True,
+    callback=_show_version,
+    help="Show the versions of Quiesce and its libraries.",
+)
+@click.pass_context
+def cli(ctx: click.Context) -> None:
+    """A replicated record store with backups that do not interrupt service.
+
+    $ quiesce up
+    """
+    ctx.ensure_object(Output)
+
+
+cli.params.append(build_context_option())
+_add_shared_options(cli)
+
+
+def run(arguments: Sequence[str] | None = None) -> int:
+    """Run a command and return its exit code. With None it uses the arguments of the process."""
+    output = Output()
+    for shell in COMPLETION_CLASSES:
+        add_completion_class(shell)
+    try:
+        outcome = cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)
+    except click.ClickException as error:
+        if output.json:
+            output.print_json_error("USAGE", error.format_message(), error.exit_code)
+        else:
+            usage_text = io.StringIO()
+            error.show(usage_text)
+            output.print_message(usage_text.getvalue().rstrip("\n"))
+        return error.exit_code
+    except (KeyboardInterrupt, click.Abort):
+        return 130
+    except Exception as error:
+        # Imported here, because the import takes 60 ms: `quiesce --help` and Tab must be quick.
+        from quiesce.errors import QuiesceError
+
+        if not isinstance(error, QuiesceError):
+            raise
+        output.print_error(error)
+        return error.exit_code
+    return outcome if isinstance(outcome, int) else 0

@@ -1,0 +1,355 @@
+"""Options and types of values that several commands share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+from click.core import ParameterSource
+from click.shell_completion import CompletionItem
+
+from quiesce.contexts import ClusterContext, prefer_context, read_contexts
+from quiesce.text import parse_duration_ms, parse_size_bytes
+from quiesce_tools.cli.output import FORMATS, Output
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+Value = TypeVar("Value")
+
+# A user waits at the prompt, so an unreachable cluster must be reported soon.
+TIMEOUT_S = 5.0
+# The time for the question whether the cluster of a context still is the same.
+_CLUSTER_ID_TIMEOUT_S = 2.0
+# For imports, exports and the console: the cluster may elect a new leader meanwhile. That must not end them.
+LONG_TIMEOUT_S = 30.0
+
+
+class ParsedValue(click.ParamType[Value]):
+    """A value that is parsed by a function. The function raises ValueError if the text is invalid."""
+
+    def __init__(self, name: str, parse: Callable[[str], Value]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
+        """Parse the text. A value that is already parsed stays."""
+        if not isinstance(value, str):
+            return value  # type: ignore[no-any-return]
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+def _parse_count(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise ValueError(f"`{text}` is not a number from 0 to 999999999")
+    return int(text)
+
+
+COUNT = ParsedValue("count", _parse_count)
+# The parsed value is in milliseconds.
+DURATION = ParsedValue("duration", parse_duration_ms)
+# A maximum latency of client calls, in milliseconds. No call takes longer than a minute.
+LATENCY_BUDGET = ParsedValue("duration", partial(parse_duration_ms, minimum=1, maximum=60_000))
+# The parsed value is in bytes.
+SIZE = ParsedValue("size", parse_size_bytes)
+
+
+class _DirectoryType(click.ParamType[Path]):
+    """The address of a directory. The parsed value is its absolute path."""
+
+    name = "directory"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:  # noqa: ARG002
+        """Parse the address. An empty address is an error, because it is usually an unset shell variable."""
+        # Imported here, because the errors take 100 ms to import and `quiesce --help` does not need them.
+        from quiesce_core.base.paths import resolve_local_path
+
+        return value if isinstance(value, Path) else resolve_local_path(value)
+
+    def shell_complete(
+        self,
+        ctx: click.Context,  # noqa: ARG002
+        param: click.Parameter,  # noqa: ARG002
+        incomplete: str,
+    ) -> list[CompletionItem[str]]:
+        """Let the shell complete the name of a directory."""
+        return [CompletionItem(incomplete, type="dir")]
+
+
+DIRECTORY = _DirectoryType()
+# The port of a coordinator. The nodes use the next ports, and the same ports + 10,000 for each other.
+FIRST_PORT = click.IntRange(1, 55_525)
+
+
+class _RepositoryType(_DirectoryType):
+    """The address of a repository: of a directory on this machine, or of a place in a bucket. The value is a text."""
+
+    name = "repository"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:  # type: ignore[override]  # noqa: ARG002
+        """Parse the address. The same repository always has the same address."""
+        from quiesce_core.base.paths import parse_repository_address
+
+        return str(parse_repository_address(str(value)))
+
+
+REPOSITORY = _RepositoryType()
+
+
+class _NamedRepositoryType(_RepositoryType):
+    """The name of a repository of the coordinator, or the address of any repository, which needs no coordinator."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:  # type: ignore[override]
+        """Parse the text. A name stays as it is."""
+        from quiesce_core.base.paths import is_repository_name
+
+        return str(value) if is_repository_name(str(value)) else super().convert(value, param, ctx)
+
+
+NAMED_REPOSITORY = _NamedRepositoryType()
+
+
+def _parse_utc_time(text: str) -> str:
+    from quiesce_core.base.paths import normalize_utc_time
+
+    return normalize_utc_time(text)
+
+
+def add_as_of_option(function: Decorated) -> Decorated:
+    """Add `--as-of`, passed as `as_of: str | None`. `build_as_of_address` adds it to an address."""
+    help_text = "With --repository: use the bucket as it was at this time, also if snapshots were deleted since."
+    return click.option("--as-of", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)(function)
+
+
+# The values of `--drain`.
+DRAIN_MODES = ("auto", "always", "never")
+DRAIN_HELP = "Drain the replica while it is read. `auto`: read a serving replica if none can be drained."
+LEASE_HELP = "A drained replica returns to service after this time, even if the coordinator dies."
+
+
+# Keys of click's `meta`, which a command shares with its subcommands.
+_CONTEXT_KEY = "quiesce.context"
+_EXPLICIT_ADDRESS_KEY = "quiesce.given."
+_HELP_ALL_KEY = "quiesce.help_all"
+_ADDRESS_SOURCE_KEY = "quiesce.source."
+_NO_ADDRESS_KEY = "quiesce.unused"
+
+
+def resolve_addresses(ctx: click.Context, option_name: str) -> str:
+    """Return the addresses that a command uses; `option_name` is `cluster` or `coordinator`.
+
+    They come from the option, from --context, from the environment, or from the current context, in this order.
+    """
+    context_name = ctx.meta.get(_CONTEXT_KEY, "")
+    prefer_context(context_name)
+    if explicit_addresses := ctx.meta.get(_EXPLICIT_ADDRESS_KEY + option_name):
+        return str(explicit_addresses)
+    if not context_name and (addresses := os.environ.get(f"QUIESCE_{option_name.upper()}")):
+        return addresses
+    contexts = read_contexts()
+    context_name = context_name or contexts.current_name
+    context = contexts.find(context_name)
+    addresses = str(getattr(context, option_name))
+    ctx.meta[_ADDRESS_SOURCE_KEY + addresses] = (context_name, context)
+    return addresses
+
+
+def add_cluster_id_option(function: Decorated) -> Decorated:
+    """Add `--cluster-id`, passed as `cluster_id: str`. Every command that accepts `latest` needs it."""
+    help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several histories."
+    return click.option("--cluster-id", default="", metavar="NAME|ID", help=help_text)(function)
+
+
+def fetch_cluster_id(addresses: str) -> str:
+    """Return the id of the cluster that answers at these addresses; empty if none does."""
+    from quiesce.client import Client
+    from quiesce.errors import QuiesceError
+
+    with Client(addresses, timeout_s=_CLUSTER_ID_TIMEOUT_S) as client:
+        try:
+            return client.admin.members().cluster_id
+        except QuiesceError:
+            return ""
+
+
+def check_context_cluster_id(context_name: str, context: ClusterContext) -> None:
+    """Check that the cluster of a context still is the one that answers. Without an answer, the command will fail.
+
+    Raises:
+        ContextOutdated: another cluster answers, for example a restored one.
+    """
+    from quiesce.errors import ContextOutdated
+
+    actual_id = fetch_cluster_id(context.cluster)
+    if actual_id and actual_id != context.cluster_id:
+        raise ContextOutdated(
+            context=context_name, expected=context.cluster_id, actual=actual_id, addresses=context.cluster
+        )
+
+
+def complete_contexts(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Complete the name of a context when a user presses Tab."""
+    from quiesce.errors import QuiesceError
+
+    try:
+        return [name for name in sorted(read_contexts().get_all()) if name.startswith(incomplete)]
+    except QuiesceError:
+        return []
+
+
+class AddressOption(click.Option):
+    """An option for addresses. It may stand before and after the name of a subcommand; the later value counts."""
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> tuple[Any, list[str]]:
+        """Set the value in `ctx.params`."""
+        value, args = super().handle_parse_result(ctx, opts, args)
+        if ctx.get_parameter_source(self.name) is ParameterSource.COMMANDLINE:
+            ctx.meta[_EXPLICIT_ADDRESS_KEY + self.name] = value
+        # In a group, arguments are left if there is a subcommand. It has the same option, and uses the address.
+        unused = ctx.resilient_parsing or _NO_ADDRESS_KEY in ctx.meta or (isinstance(ctx.command, click.Group) and args)
+        if not unused:
+            value = ctx.params[self.name] = resolve_addresses(ctx, self.name)
+        return value, args
+
+
+def _build_address_option(name: str, help_text: str) -> Callable[[Decorated], Decorated]:
+    return click.option(
+        f"--{name}",
+        envvar=f"QUIESCE_{name.upper()}",
+        show_envvar=True,
+        cls=AddressOption,
+        metavar="HOST:PORT,…",
+        help=help_text,
+    )
+
+
+# They are passed as `cluster: str` and `coordinator: str`.
+cluster_option = _build_address_option("cluster", "Nodes of the cluster.")
+coordinator_option = _build_address_option("coordinator", "Coordinators.")
+
+
+def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
+    """Be the callback of an eager option that makes a command work without a cluster: it then needs no addresses."""
+    if value is not None:
+        ctx.meta[_NO_ADDRESS_KEY] = True
+    return value
+
+
+class DaemonCommand(click.Command):
+    """The command that runs a daemon. Other commands can read the daemon's configuration through it.
+
+    Args:
+        parse_config: parses the values of the options, and checks them as the daemon does.
+    """
+
+    def __init__(self, *args: Any, parse_config: Callable[[Mapping[str, object]], object], **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._parse_config = parse_config
+
+    def read_config(self, file: Path) -> object:
+        """Return the configuration that the daemon would have with `--config FILE`. Raises InvalidConfiguration."""
+        return self._parse_config(self.make_context(self.name, ["--config", str(file)]).params)
+
+
+class MutatingCommand(click.Command):
+    """A command that changes a cluster. It names the cluster first, because the user may mean another one."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command."""
+        addresses = ctx.params.get("cluster") or ctx.params.get("coordinator")
+        if addresses and not ctx.params.get("dry_run"):
+            name, context = ctx.meta.get(_ADDRESS_SOURCE_KEY + addresses, ("", None))
+            ctx.ensure_object(Output).announce_target(name, addresses)
+            if context and context.cluster_id:
+                check_context_cluster_id(name, context)
+        return super().invoke(ctx)
+
+
+def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        ctx.meta[_CONTEXT_KEY] = value
+        # Like QUIESCE_CLUSTER, they may be for another cluster.
+        for name in ("QUIESCE_CA", "QUIESCE_TOKEN"):
+            os.environ.pop(name, None)
+
+
+def build_context_option() -> click.Option:
+    """Return `--context`, which every command with addresses has."""
+    return click.Option(
+        ["--context"],
+        metavar="NAME",
+        expose_value=False,
+        is_eager=True,
+        callback=_select_context,
+        shell_complete=complete_contexts,
+        help="Cluster to use: its name in `quiesce context`.",
+    )
+
+
+class AdvancedOption(click.Option):
+    """An option that `--help` does not list, so that the help of a command fits a screen. `--help-all` lists it."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        """Return the names and the help text of the option; None if it is not listed."""
+        return super().get_help_record(ctx) if _HELP_ALL_KEY in ctx.meta else None
+
+
+def _show_full_help(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+    if value and not ctx.resilient_parsing:
+        ctx.meta[_HELP_ALL_KEY] = True
+        ctx.ensure_object(Output).print_text(ctx.get_help())
+        ctx.exit()
+
+
+def build_help_all_option() -> click.Option:
+    """Return `--help-all`, which every command with a `AdvancedOption` has."""
+    return click.Option(
+        ["--help-all"],
+        is_flag=True,
+        expose_value=False,
+        is_eager=True,
+        callback=_show_full_help,
+        help="Show all options, also those for special cases.",
+    )
+
+
+def _set_output_format(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None and (output := ctx.find_object(Output)) is not None:
+        output.output_format = value
+
+
+def _set_confirmed(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+    if value and (output := ctx.find_object(Output)) is not None:
+        output.confirmed = True
+
+
+def add_yes_option(function: Decorated) -> Decorated:
+    """Add `--yes` to a command that calls `Output.confirm_loss`."""
+    return click.option(
+        "-y",
+        "--yes",
+        is_flag=True,
+        expose_value=False,
+        callback=_set_confirmed,
+        help="Do not ask for confirmation. Required without a terminal.",
+    )(function)
+
+
+def build_output_option() -> click.Option:
+    """Return `--output`, which every command has."""
+    return click.Option(
+        ["-o", "--output"],
+        type=click.Choice(FORMATS),
+        expose_value=False,
+        is_eager=True,
+        callback=_set_output_format,
+        metavar="FORMAT",
+        help="Output format: text, wide, json or yaml.",
+    )

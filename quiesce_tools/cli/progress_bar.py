@@ -1,0 +1,71 @@
+"""A progress bar on a terminal, for long operations."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from rich.console import Console
+from rich.progress import BarColumn, ProgressColumn, Task, TextColumn, TimeRemainingColumn
+from rich.progress import Progress as Bars
+from rich.table import Column
+from rich.text import Text
+
+from quiesce.text import escape_to_single_line, format_amount
+from quiesce_tools.cli.output import format_progress_details
+
+
+class _AmountColumn(ProgressColumn):
+    """The units done, the total and the rate."""
+
+    def __init__(self, unit: str) -> None:
+        super().__init__(Column(no_wrap=True))
+        self._unit = unit
+
+    def render(self, task: Task) -> Text:
+        # Bytes have their unit in each number, and other units stand once after the total.
+        unit = self._unit if self._unit == "bytes" else ""
+        text = f"{format_amount(task.completed, unit)}/" if task.total else ""
+        text += format_amount(task.total or task.completed, self._unit)
+        if (speed := task.finished_speed or task.speed) is not None:
+            text += f", {format_amount(speed, unit)}/s"
+        return Text(text)
+
+
+class _DetailsColumn(ProgressColumn):
+    """Further values. The end of the text is cut if the line is full, so that a bar always has one line."""
+
+    def render(self, task: Task) -> Text:
+        return Text(task.fields["facts"], no_wrap=True, overflow="ellipsis")
+
+
+class BarProgress:
+    """A progress bar with its title, rate and remaining time, on one line."""
+
+    def __init__(self, title: str, total: int | None, unit: str, console: Console) -> None:
+        self._bars = Bars(
+            TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True)),
+            BarColumn(bar_width=20),
+            _AmountColumn(unit),
+            TimeRemainingColumn(elapsed_when_finished=True, table_column=Column(no_wrap=True)),
+            _DetailsColumn(),
+            console=console,
+        )
+        self._task = self._bars.add_task(title, total=total, facts="")
+        self._details: dict[str, object] = {}
+
+    def __enter__(self) -> Self:
+        self._bars.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._bars.stop()
+
+    def update(self, done: int, total: int | None = None, **details: object) -> None:
+        """Move the bar to `done` units, and show `details` beside it."""
+        self._details.update(details)
+        self._bars.update(
+            self._task,
+            completed=done,
+            total=total,
+            facts=escape_to_single_line("  ".join(format_progress_details(self._details))),
+        )

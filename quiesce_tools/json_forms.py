@@ -1,0 +1,148 @@
+"""What both the commands and the status page show: backups and snapshots as JSON, and facts about nodes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from google.protobuf.message import Message
+
+from quiesce.errors import QuiesceError
+from quiesce.rpc.tls import EXPIRY_WARNING_MS
+from quiesce.text import format_rfc3339
+from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus, RepositoryProtection
+from quiesce.v1.snapshot_pb2 import SnapshotSummary
+
+# The fields that are points in time. Other fields in milliseconds are durations.
+TIMESTAMP_FIELDS = frozenset(
+    (
+        "acquired_ms", "at_ms", "certificate_expires_ms", "clock_ms", "created_ms", "delete_before_ms", "ended_ms",
+        "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms",
+        "started_ms", "time_ms", "verified_ms",
+    )
+)  # fmt: skip
+
+
+def fields_to_json(message: Message, *names: str) -> dict[str, Any]:
+    """Return some fields of a message in their JSON form.
+
+    The value of an enum is a word, such as `running`. A time like `started_ms` has its RFC 3339 form as `started`.
+    """
+    json_form: dict[str, Any] = {}
+    for name in names:
+        value, enum = getattr(message, name), message.DESCRIPTOR.fields_by_name[name].enum_type
+        if enum is not None:
+            value = enum.values_by_number[value].name.removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
+        json_form[name] = value if isinstance(value, str | int | float) else list(value)
+        if name in TIMESTAMP_FIELDS:
+            json_form[name.removesuffix("_ms")] = format_rfc3339(value)
+    return json_form
+
+
+def parse_enum_value(enum: Any, option_value: str) -> int:
+    """Return the value of an enum for the word that an option has, such as `run-once`."""
+    return int(enum.values_by_name[_get_enum_prefix(enum) + option_value.upper().replace("-", "_")].number)
+
+
+def _get_enum_prefix(enum: Any) -> str:
+    """Return the beginning of all names of an enum's values, such as `JOB_STATE_`."""
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
+
+
+def summary_to_json(summary: SnapshotSummary) -> dict[str, Any]:
+    """Return a snapshot in its JSON form."""
+    json_form = fields_to_json(
+        summary, "id", "content_id", "cluster_id", "node_id", "started_ms", "ended_ms", "pages", "pages_uploaded",
+        "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
+        "cluster_name",
+    )  # fmt: skip
+    if summary.HasField("protection"):
+        json_form |= protection_to_json(summary.protection)
+    return {**json_form, "log_position": fields_to_json(summary.log_position, "term", "index", "time_ms")}
+
+
+def protection_to_json(protection: RepositoryProtection) -> dict[str, Any]:
+    """Return the encryption and the locks of a repository in their JSON form."""
+    return fields_to_json(protection, "encrypted", "lock_days")
+
+
+def impact_to_json(impact: ClientImpact) -> dict[str, Any]:
+    """Return the impact in the JSON form that the manifest of a snapshot uses."""
+    return {
+        "before": _wait_to_json(impact.before) if impact.HasField("before") else None,
+        "during": _wait_to_json(impact.during) if impact.HasField("during") else None,
+        **fields_to_json(impact, "budget_ms", "over_budget_ms", "min_rate", "max_rate", "last_rate"),
+    }
+
+
+def _wait_to_json(wait: ClientWait) -> dict[str, Any]:
+    return {
+        "seconds": wait.seconds,
+        "reads": {"calls": wait.reads, "p50_us": wait.reads_p50_us, "p99_us": wait.reads_p99_us},
+        "writes": {"calls": wait.writes, "p50_us": wait.writes_p50_us, "p99_us": wait.writes_p99_us},
+    }
+
+
+def job_to_json(job: Job) -> dict[str, Any]:
+    """Return a job in its JSON form."""
+    json_form = {
+        "id": job.id,
+        **fields_to_json(
+            job, "state", "step", "node_id", "epoch", "snapshot_id", "repository", "policy", "started_ms", "ended_ms",
+        ),
+        "events": [fields_to_json(event, "at_ms", "step", "text") for event in job.events],
+    }  # fmt: skip
+    if job.drained_why:
+        json_form |= fields_to_json(job, "drained", "drained_why", "replicas", "confirmed_nodes")
+    if job.HasField("clients"):
+        json_form["clients"] = impact_to_json(job.clients)
+    if job.reread_why:
+        json_form |= fields_to_json(job, "reread_why")
+    if job.diverged_nodes:
+        json_form |= fields_to_json(job, "diverged_nodes")
+    if job.error_reason:
+        json_form["error"] = {"reason": job.error_reason, "message": job.error_message}
+    return json_form
+
+
+def format_job_state(job: Job) -> str:
+    """Return the state of a job, such as `running` or `succeeded`."""
+    return str(fields_to_json(job, "state")["state"])
+
+
+def compute_lease_end_ms(status: NodeStatus) -> int:
+    """Return when the lease in a node's status ends, as calendar time. Log time stays ahead after wrong clocks."""
+    ahead_ms = max(0, status.log_time_ms - status.clock_ms) if status.clock_ms else 0
+    return status.lease.expires_ms - ahead_ms
+
+
+def is_certificate_expiring(status: NodeStatus, now_ms: int) -> bool:
+    """Return whether it is time to renew the certificate of a node. A node without TLS has none."""
+    return 0 < status.certificate_expires_ms < now_ms + EXPIRY_WARNING_MS
+
+
+def get_cluster_levels(
+    statuses: Iterable[tuple[Member, NodeStatus | QuiesceError]],
+) -> tuple[ClusterLevel, dict[int, int]]:
+    """Return the level of the cluster, and the level that each node supports. Version 0.1.0 reports neither."""
+    node_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
+    newest = max(node_statuses, key=lambda status: status.applied_index, default=NodeStatus())
+    level = newest.cluster_level if newest.HasField("cluster_level") else ClusterLevel(level=1)
+    return level, {status.node_id: status.supported_level or 1 for status in node_statuses}
+
+
+def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Iterable[int]) -> str:
+    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
+    if level.held:
+        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
+    highest = max(supported_levels.values(), default=0)
+    missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
+    if level.level >= highest or not missing:
+        return ""
+    return (
+        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
+        f"Missing: {', '.join(missing)}."
+    )

@@ -1,0 +1,276 @@
+"""The paths for whole databases: /listDatabases and /database, and /export and /import for files in OrientDB's format.
+
+An export or import runs in a thread with its own event loop, because it computes much. An export also blocks while its
+client reads slowly: a pipe connects it to the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import platform
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from importlib.metadata import version
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, cast
+
+import msgspec
+from starlette.responses import Response, StreamingResponse
+
+from quiesce.client import AsyncClient
+from quiesce.client.statements import StatementThread
+from quiesce.limits import HTTP_TRANSFERS
+from quiesce.sql.catalog import Catalog
+from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
+from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
+from quiesce_core.orientdb.import_plan import ImportClient
+from quiesce_tools.web.requests import WebRequest, build_json_response
+
+# The version of OrientDB whose interface this is. Clients compare it.
+ORIENTDB_VERSION = "3.2.27"
+
+
+async def list_databases(request: WebRequest) -> Response:
+    """GET /listDatabases."""
+    names = [database.name for database in await request.session.client.list_databases()]
+    return build_json_response({"@type": "d", "@version": 0, "databases": names})
+
+
+async def read_database(request: WebRequest) -> Response:
+    """GET /database/DATABASE."""
+    database = await request.session.client.database(request.get_path_argument(0))
+    return build_json_response(describe_database(database, request.session.user))
+
+
+async def create_database(request: WebRequest) -> Response:
+    """POST /database/DATABASE/STORAGE/TYPE. Storage and type have no effect: a cluster has one kind of database."""
+    database = await request.session.client.create_database(request.get_path_argument(0))
+    return build_json_response(describe_database(database, request.session.user))
+
+
+async def drop_database(request: WebRequest) -> Response:
+    """DELETE /database/DATABASE."""
+    await request.session.client.drop_database(request.get_path_argument(0))
+    return Response(None, HTTPStatus.NO_CONTENT)
+
+
+def describe_database(database: Database, user: str) -> dict[str, Any]:
+    """Return the description of a database with its schema, in OrientDB's form."""
+    catalog = Catalog(database)
+    # Clients format dates like this, and expect these names.
+    values = {
+        "dateFormat": "yyyy-MM-dd",
+        "dateTimeFormat": "yyyy-MM-dd HH:mm:ss",
+        "localeCountry": "",
+        "localeLanguage": "en",
+        "charSet": "UTF-8",
+        "timezone": "UTC",
+        "clusterSelection": None,
+        "minimumClusters": 1,
+        "conflictStrategy": None,
+    }
+    return {
+        "server": {
+            "version": ORIENTDB_VERSION,
+            "build": f"quiesce {version('quiesce')}",
+            "osName": platform.system(),
+            "osVersion": platform.release(),
+            "osArch": platform.machine(),
+            "conflictStrategies": ["version"],
+            "clusterSelectionStrategies": ["round-robin", "default", "balanced"],
+        },
+        "classes": [_describe_class(definition, catalog) for definition in database.classes],
+        "clusters": [
+            {"id": cluster.id, "name": cluster.name, "records": cluster.records, "conflictStrategy": None}
+            | dict.fromkeys(("size", "filled", "maxSize", "files"), "-")
+            for cluster in database.clusters
+        ],
+        "currentUser": user,
+        "indexes": [
+            {"name": index.name, "configuration": _describe_index(index, catalog)} for index in database.indexes
+        ],
+        "config": {
+            "values": [{"name": name, "value": value} for name, value in values.items()],
+            "properties": [{"name": "strictSql", "value": "true"}],
+        },
+    }
+
+
+def _describe_class(definition: ClassDefinition, catalog: Catalog) -> dict[str, Any]:
+    description: dict[str, Any] = {
+        "name": definition.name,
+        "superClass": definition.super_classes[0] if definition.super_classes else "",
+        "superClasses": list(definition.super_classes),
+        "alias": definition.short_name or None,
+        "abstract": definition.abstract,
+        "strictmode": definition.strict_mode,
+        "clusters": list(definition.cluster_ids) or [-1],
+        "defaultCluster": definition.default_cluster_id if definition.HasField("default_cluster_id") else -1,
+        "clusterSelection": definition.cluster_selection or "round-robin",
+        "records": catalog.count_records(catalog.list_cluster_ids(definition.name)),
+    }
+    if definition.properties:
+        description["properties"] = list(map(_describe_property, definition.properties))
+    indexes = [
+        index for index in catalog.database.indexes if to_lower_case(index.class_name) == to_lower_case(definition.name)
+    ]
+    if indexes:
+        description["indexes"] = [
+            {"name": index.name, "type": index.type, "fields": [index_field.name for index_field in index.fields]}
+            for index in indexes
+        ]
+    return description
+
+
+def _describe_property(definition: PropertyDefinition) -> dict[str, Any]:
+    linked = {"linkedClass": definition.linked_class, "linkedType": definition.linked_type}
+    return {
+        "name": definition.name,
+        **{name: value for name, value in linked.items() if value},
+        "type": definition.type,
+        "mandatory": definition.mandatory,
+        "readonly": definition.read_only,
+        "notNull": definition.not_null,
+        "min": definition.min if definition.HasField("min") else None,
+        "max": definition.max if definition.HasField("max") else None,
+        "regexp": definition.regexp if definition.HasField("regexp") else None,
+        "collate": definition.collate or "default",
+        "defaultValue": definition.default_value if definition.HasField("default_value") else None,
+    }
+
+
+def _describe_index(index: IndexDefinition, catalog: Catalog) -> dict[str, Any]:
+    owner = catalog.find_class(index.class_name)
+    field_descriptions = [
+        {
+            "className": index.class_name,
+            "field": index_field.name,
+            "keyType": index_field.key_type,
+            "collate": index_field.collate or "default",
+        }
+        for index_field in index.fields
+    ]
+    return {
+        "type": index.type,
+        "name": index.name,
+        "indexDefinition": field_descriptions[0]
+        if len(field_descriptions) == 1
+        else {"className": index.class_name, "indexDefinitions": field_descriptions},
+        "clusters": []
+        if owner is None
+        else [catalog.get_cluster(str(cluster_id)).name for cluster_id in owner.cluster_ids],
+        "algorithm": index.algorithm,
+        "metadata": msgspec.json.decode(index.metadata) if index.metadata else None,
+    }
+
+
+_CHUNK_BYTES = 64 << 10
+_upload_slots = asyncio.Semaphore(HTTP_TRANSFERS)
+_transfer_pool = ThreadPoolExecutor(HTTP_TRANSFERS, "quiesce-transfer")
+
+
+class ExportClientProxy:
+    """The client of the server's event loop, as an export in another thread uses it."""
+
+    def __init__(self, client: AsyncClient, thread: StatementThread) -> None:
+        self._client = client
+        self._thread = thread
+
+    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:
+        """Yield the messages of a scan. This blocks the thread, which has nothing else to do."""
+        batches = self._client.scan_packed(database)
+
+        async def read_next_batch() -> bytes | None:
+            return await anext(batches, None)
+
+        try:
+            while (batch := self._thread.run(read_next_batch())) is not None:
+                yield batch
+        finally:
+            self._thread.start(batches.aclose())
+
+
+class ImportClientProxy:
+    """The client of the server's event loop, as an import in another thread uses it."""
+
+    def __init__(self, client: AsyncClient, loop: asyncio.AbstractEventLoop) -> None:
+        self._client = client
+        self._loop = loop
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        """Return a method that runs in the server's event loop. Several may run at once."""
+        method = getattr(self._client, name)
+
+        async def call_in_server_loop(*args: Any, **kwargs: Any) -> Any:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(method(*args, **kwargs), self._loop))
+
+        return call_in_server_loop
+
+
+async def handle_import(request: WebRequest) -> Response:
+    """POST /import/DATABASE: fill a database that has no records. The body is an export, compressed or not.
+
+    The database is replaced after the whole file is imported and checked. If the import fails, it stays as it is.
+    """
+    client = cast("ImportClient", ImportClientProxy(request.session.client, asyncio.get_running_loop()))
+    # Otherwise many uploads at once could fill the disk.
+    async with _upload_slots:
+        report = await _import_request_body(request, client)
+    return build_json_response(
+        {"responseText": f"Database imported correctly: {format_amount(report.records, 'records')}."}
+    )
+
+
+async def _import_request_body(request: WebRequest, client: ImportClient) -> ImportReport:
+    with TemporaryFile(prefix="quiesce-import-") as file:
+        await request.save_body(file)
+        path, options = Path(f"/proc/self/fd/{file.fileno()}"), ImportOptions(replace_empty=True)
+
+        def run_import() -> ImportReport:
+            return asyncio.run(import_database(client, path, request.session.database, options))
+
+        return await asyncio.get_running_loop().run_in_executor(_transfer_pool, run_import)
+
+
+async def handle_export(request: WebRequest) -> Response:
+    """GET /export/DATABASE: the state of the database at one moment."""
+    session = request.session
+    thread = StatementThread(_transfer_pool)
+    read_fd, write_fd = os.pipe()
+
+    def run_export() -> None:
+        try:
+            # The pipe breaks if the client leaves.
+            with contextlib.suppress(BrokenPipeError):
+                asyncio.run(export_database(ExportClientProxy(session.client, thread), session.database, write_fd))
+        finally:
+            os.close(write_fd)
+
+    content = asyncio.StreamReader()
+    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(content), os.fdopen(read_fd, "rb", buffering=0)
+    )
+    # Without a reader, the next write ends the export.
+    request.add_cleanup(pipe.close)
+    exporting = asyncio.create_task(thread.run_statement(run_export))
+    first_chunk = await content.read(_CHUNK_BYTES)
+    if not first_chunk:
+        # It has failed, and the client gets the error.
+        await exporting
+
+    async def stream_chunks() -> AsyncGenerator[bytes, None]:
+        chunk = first_chunk
+        while chunk:
+            yield chunk
+            chunk = await content.read(_CHUNK_BYTES)
+        # If it fails now, the connection breaks, so that the client does not take the file for complete.
+        await exporting
+
+    headers = {"Content-Disposition": f"attachment; filename={session.database}.gz"}
+    return StreamingResponse(stream_chunks(), headers=headers, media_type="application/x-gzip")

@@ -1,0 +1,271 @@
+"""The paths /document and /batch: read, create, change and delete records.
+
+/document changes a single record. It does this by SQL statements, so the rules of SQL apply: values get the types of
+their properties, and a vertex keeps its edges when it is changed, and loses them when it is deleted.
+
+/batch changes several records, and runs statements. The answer is the result of the last operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+
+import msgspec
+from starlette.responses import Response
+
+from quiesce.client.statements import ClientDatabase, StatementThread, execute_command
+from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
+from quiesce.records import RID, Document, create, delete, update
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.documents import build_new_document, build_updated_document
+from quiesce.sql.graph import GraphTransaction
+from quiesce.sql.parser import split_script
+from quiesce.sql.queries import QueryExecutor
+from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.syntax import Literal, ReplaceContent
+from quiesce.unicode import to_lower_case
+from quiesce_tools.web.record_json import SubmittedDocument, row_to_json
+from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
+from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+
+
+async def read_document(request: WebRequest) -> Response:
+    """GET or HEAD /document/DATABASE/RID."""
+    rid = _parse_path_rid(request)
+    try:
+        row = await _read_record(request, rid)
+    except UnknownRecord:
+        text = f"Record with id '{str(rid)[1:]}' was not found."
+        return Response(text, HTTPStatus.NOT_FOUND, media_type=JSON)
+    if request.method == "HEAD":
+        return Response(None, HTTPStatus.NO_CONTENT, {"ETag": str(row.version)})
+    return _build_record_response(row)
+
+
+async def create_document(request: WebRequest) -> Response:
+    """POST /document/DATABASE: create a record of the class in `@class`, and this class if it does not exist."""
+    submitted = SubmittedDocument(await request.read_body())
+    if not submitted.class_name:
+        raise InvalidRequest(detail="a new record needs a class: add `@class`")
+    session = request.session
+
+    def insert_record(thread: StatementThread) -> RecordRow:
+        text = f"INSERT INTO `{submitted.class_name}` CONTENT :document"
+        result = execute_command(
+            session.client, thread, session.database, text, named_values={"document": submitted.document}
+        )
+        return result.records[0]  # type: ignore[return-value]
+
+    try:
+        row = await request.run_in_thread(insert_record)
+    except UnknownClass:
+        await session.client.create_class(session.database, submitted.class_name)
+        row = await request.run_in_thread(insert_record)
+    return _build_record_response(row, HTTPStatus.CREATED)
+
+
+async def update_document(request: WebRequest) -> Response:
+    """PUT or PATCH /document/DATABASE/RID: replace all fields. PATCH and `updateMode=partial` keep the others."""
+    rid, submitted = _parse_path_rid(request), SubmittedDocument(await request.read_body())
+    expected_version = _get_expected_version(request, submitted.version)
+    if expected_version is None and request.method == "PATCH":
+        expected_version = 0
+    partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
+    while True:
+        stored = await _read_record(request, rid, expected_version)
+        if submitted.class_name and to_lower_case(submitted.class_name) != to_lower_case(stored.class_name or ""):
+            detail = (
+                f"record {rid} is of class {stored.class_name}, and cannot become one of class {submitted.class_name}"
+            )
+            raise InvalidRequest(detail=detail)
+        submitted.restore_unchanged_fields(stored)
+        # If another client changes the record now, it is read again.
+        if await _run_if_unchanged(
+            request, f"UPDATE {rid} {'MERGE' if partial else 'CONTENT'} :document", stored, submitted.document
+        ):
+            return _build_record_response(await _read_record(request, rid))
+
+
+async def delete_document(request: WebRequest) -> Response:
+    """DELETE /document/DATABASE/RID: delete a record. The edges of a vertex are deleted too."""
+    rid, expected_version = _parse_path_rid(request), _get_expected_version(request, None)
+    catalog = Catalog(await request.session.client.database(request.session.database))
+    while True:
+        stored = await _read_record(request, rid, expected_version)
+        kinds = [
+            kind
+            for kind, name in (("VERTEX", "V"), ("EDGE", "E"))
+            if catalog.is_subclass(stored.class_name or "", name)
+        ]
+        if await _run_if_unchanged(request, f"DELETE {kinds[0] if kinds else 'FROM'} {rid}", stored):
+            return Response(None, HTTPStatus.NO_CONTENT)
+
+
+async def _read_record(request: WebRequest, rid: RID, expected_version: int | None = None) -> RecordRow:
+    """Return a record.
+
+    Raises:
+        UnknownRecord: it does not exist.
+        StaleVersion: it does not have the expected version.
+    """
+    session = request.session
+    record = (await session.client.get(session.database, [rid])).get(rid)
+    if record is None:
+        raise UnknownRecord(rid=rid, database=session.database)
+    if expected_version is not None and record.version != expected_version:
+        raise StaleVersion(rid=rid, actual=record.version, expected=expected_version)
+    request.reserve_memory(len(record.body))
+    return RecordRow.from_record(record)
+
+
+async def _run_if_unchanged(
+    request: WebRequest, statement: str, record: RecordRow, document: Document | None = None
+) -> bool:
+    """Run a statement if the record still has the version that was read. Return whether it has."""
+    session = request.session
+    named = {"version": record.version} | ({} if document is None else {"document": document})
+
+    def run_statement(thread: StatementThread) -> int:
+        return execute_command(
+            session.client, thread, session.database, f"{statement} WHERE @version = :version", named_values=named
+        ).count
+
+    request.changed = await request.run_in_thread(run_statement) > 0
+    return request.changed
+
+
+def _parse_path_rid(request: WebRequest) -> RID:
+    return RID.parse("#" + request.get_path_argument(1).removeprefix("#"))
+
+
+def _get_expected_version(request: WebRequest, body_version: int | None) -> int | None:
+    """Return the version that the record must have: `If-Match`, or `@version` of the body."""
+    header = request.headers.get("if-match", "").strip('" ')
+    return int(header) if header.isdecimal() else body_version
+
+
+def _build_record_response(row: RecordRow, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return build_json_response(row_to_json(row), status, {"ETag": str(row.version)})
+
+
+_EMPTY_OBJECT = msgspec.Raw(b"{}")
+
+
+class _BatchOperation(msgspec.Struct):
+    """An operation as clients send it."""
+
+    type: str
+    record: msgspec.Raw = _EMPTY_OBJECT
+    language: str = "sql"
+    command: str = ""
+    script: str | list[str] = ""
+
+
+class _BatchBody(msgspec.Struct):
+    operations: list[_BatchOperation] = []
+    transaction: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BatchRecordStep:
+    """A record to create, replace or delete: `kind` is c, u or d."""
+
+    kind: str
+    submitted: SubmittedDocument
+
+
+async def run_batch(request: WebRequest) -> Response:
+    """POST /batch/DATABASE. With `transaction`, all changes of records are applied, or none."""
+    try:
+        batch = msgspec.json.decode(await request.read_body(), type=_BatchBody)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidRequest(detail=f"the body is not a batch: {error}") from None
+    steps = [step for operation in batch.operations for step in _parse_operation(operation)]
+    changes = [step for step in steps if isinstance(step, BatchRecordStep)]
+    if not steps:
+        raise InvalidRequest(detail="the batch has no operations")
+    if batch.transaction and len(steps) > 1 and len(changes) < len(steps):
+        remedy = ": each statement is a transaction of its own. Send only records, or no `transaction`"
+        raise StatementNotSupported(what="A transaction with statements", instead=remedy)
+
+    def run_steps(thread: StatementThread) -> bytes:
+        rows: Iterable[Row] = ()
+        if batch.transaction and changes:
+            rows = _apply_record_steps(request, thread, changes)
+        else:
+            for step in steps:
+                # The rows of a query are computed when they are read.
+                for _ in rows:
+                    pass
+                if isinstance(step, SubmittedStatement):
+                    rows = StatementExecution(request, thread, step).execute()
+                else:
+                    rows = _apply_record_steps(request, thread, [step])
+        body = ResponseBuffer(request)
+        body.write(b'{"result":[')
+        body.write_json_items(map(row_to_json, rows))
+        body.write(b"]}")
+        return body.to_bytes()
+
+    return Response(await request.run_in_thread(run_steps), HTTPStatus.OK, media_type=JSON)
+
+
+def _parse_operation(operation: _BatchOperation) -> Iterator[BatchRecordStep | SubmittedStatement]:
+    match operation.type:
+        case "c" | "u" | "d":
+            yield BatchRecordStep(operation.type, SubmittedDocument(bytes(operation.record)))
+        case "cmd" | "script" if to_lower_case(operation.language) != "sql":
+            raise StatementNotSupported(what=f"The language {operation.language[:50]}", instead=": use sql")
+        case "cmd":
+            yield SubmittedStatement(operation.command.strip().rstrip(";"))
+        case "script":
+            script = operation.script if isinstance(operation.script, str) else "\n".join(operation.script)
+            yield from (SubmittedStatement(statement.text) for statement in split_script(script))
+        case other:
+            raise InvalidRequest(detail=f"an operation is of the unknown type `{other[:50]}`")
+
+
+def _apply_record_steps(
+    request: WebRequest, thread: StatementThread, steps: Sequence[BatchRecordStep]
+) -> list[RecordRow]:
+    """Apply changes of records as one transaction. Return the record of the last one, if it still exists.
+
+    Raises:
+        UnknownRecord, StaleVersion: nothing was changed.
+    """
+    session = request.session
+    database = ClientDatabase(session.client, thread, session.database)
+    operations = []
+    last_document = None
+    with database.open_view() as view:
+        catalog, context = view.catalog, QueryExecutor(view).build_context(())
+        graph = GraphTransaction(view.get, catalog)
+        for step in steps:
+            submitted, last_document = step.submitted, None
+            if step.kind == "c":
+                class_name = catalog.get_class(submitted.class_name or "").name
+                last_document = build_new_document(class_name, (), Literal(submitted.document), context)
+                operations.append(create(last_document, class_name=class_name))
+                continue
+            if submitted.rid is None:
+                raise InvalidRequest(detail="a record to replace or delete needs its id: add `@rid`")
+            record = next(iter(graph.read_records([submitted.rid])), None)
+            if record is None:
+                raise UnknownRecord(rid=submitted.rid, database=session.database)
+            if submitted.version is not None and submitted.version != record.version:
+                raise StaleVersion(rid=record.rid, actual=record.version, expected=submitted.version)
+            if step.kind == "u":
+                submitted.restore_unchanged_fields(record)
+                last_document = build_updated_document(record, (ReplaceContent(Literal(submitted.document)),), context)
+                operations.append(update(record.rid, last_document, expected_version=record.version))
+            elif catalog.is_subclass(record.class_name or "", "V"):
+                graph.delete_vertex(record)
+            elif catalog.is_subclass(record.class_name or "", "E"):
+                graph.delete_edges([record])
+            else:
+                operations.append(delete(record.rid, expected_version=record.version))
+    written = database.write([*operations, *graph.build_operations()])
+    request.changed = True
+    return [] if last_document is None else [RecordRow(*written[len(operations) - 1], last_document)]

@@ -1,0 +1,367 @@
+"""The answers in the first line of the status page, and the calendar of backups. Pure functions.
+
+An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta, tzinfo
+from enum import StrEnum
+
+from quiesce.errors import QuiesceError
+from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration, format_node_ids, format_size
+from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.latency_pb2 import ClientWait
+from quiesce.v1.node_pb2 import Member, NodeRole, NodeStatus, ServingState
+from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.retention_pb2 import RetentionDecision
+from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_tools.json_forms import (
+    compute_lease_end_ms,
+    explain_blocked_level,
+    get_cluster_levels,
+    is_certificate_expiring,
+)
+
+CALENDAR_DAYS = 30
+# A run that starts this much later than planned is no missed run yet.
+_GRACE_MS = 10 * 60_000
+NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
+
+
+class Urgency(StrEnum):
+    """How urgent an answer is."""
+
+    GOOD = "good"
+    # Something is different from usual, and ends by itself.
+    NOTE = "note"
+    # Look at it today.
+    WARN = "warn"
+    # Look at it now.
+    BAD = "bad"
+
+
+@dataclass(frozen=True, slots=True)
+class Headline:
+    """The first line of a view."""
+
+    level: Urgency
+    parts: tuple[str | int, ...]
+    # Further facts that an operator should know, each with the same form.
+    notes: tuple[tuple[str | int, ...], ...] = ()
+
+
+# --- Can I restore, and to when?
+
+
+def find_newest_snapshot(snapshots: Iterable[SnapshotSummary]) -> SnapshotSummary | None:
+    """Return the newest undamaged snapshot. One of all databases comes before one of some."""
+    usable = (snapshot for snapshot in snapshots if not snapshot.damage)
+    return max(usable, key=lambda snapshot: (snapshot.complete, snapshot.log_position.time_ms), default=None)
+
+
+def build_restore_headline(
+    policies: Sequence[Policy],
+    snapshots: Sequence[SnapshotSummary],
+    now_ms: int,
+    repository_errors: Mapping[str, QuiesceError] | None = None,
+) -> Headline:
+    """Return the time to which the cluster can be restored, and what is wrong with its backups.
+
+    `repository_errors` has the errors of repositories whose snapshots are unknown, by name.
+    """
+    notes = [problem for policy in policies for problem in _describe_policy_problems(policy, now_ms)]
+    notes += [
+        (f"The snapshots in {repository} are unknown: {error.message()}",)
+        for repository, error in (repository_errors or {}).items()
+    ]
+    if damaged := [snapshot for snapshot in snapshots if snapshot.damage]:
+        more = f" Other damaged snapshots: {len(damaged) - 1}." if len(damaged) > 1 else ""
+        notes.append((f"Snapshot {damaged[0].id} is damaged: {damaged[0].damage}.{more}",))
+    if not policies:
+        notes.append(("No backup is scheduled. Create a policy: quiesce policies create",))
+    newest = find_newest_snapshot(snapshots)
+    if newest is None:
+        text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
+        return Headline(Urgency.BAD, (text,), tuple(notes))
+    parts = ("Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to ", newest.log_position.time_ms)
+    verified_position_ms = max(
+        (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
+    )
+    level = Urgency.BAD if any(policy.alarm for policy in policies) else Urgency.WARN if notes else Urgency.GOOD
+    if newest.verified_ms:
+        notes.append(("A test restore has verified this snapshot ", newest.verified_ms, "."))
+    elif verified_position_ms:
+        notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
+    else:
+        level = max(level, Urgency.WARN, key=list(Urgency).index)
+        notes.append(("No snapshot was ever verified by a test restore. Start one: quiesce drills run",))
+    return Headline(level, (*parts, "."), tuple(notes))
+
+
+def _describe_policy_problems(policy: Policy, now_ms: int) -> Iterable[tuple[str | int, ...]]:
+    name = policy.spec.name
+    if policy.paused:
+        yield (f"Policy {name} is paused.",)
+    if policy.failures:
+        count = f"The last {policy.failures} backups" if policy.failures > 1 else "The last backup"
+        yield (f"{count} of policy {name} failed: {policy.last_error}",)
+    elif 0 < policy.next_ms < now_ms - _GRACE_MS:
+        yield (f"Policy {name} is overdue since ", policy.next_ms, ".")
+    for copies in policy.copies:
+        if copies.failures:
+            yield (f"Policy {name} cannot copy its snapshots to {copies.repository}: {copies.last_error}",)
+    if policy.drill.failures:
+        yield (f"The last test restore of policy {name} failed: {policy.drill.last_error}",)
+
+
+class DayState(StrEnum):
+    """What a day of the calendar has, the best first."""
+
+    VERIFIED = "verified"
+    MADE = "made"
+    RUNNING = "running"
+    # A backup succeeded, and retention has deleted its snapshot.
+    DELETED = "deleted"
+    FAILED = "failed"
+    MISSED = "missed"
+    NONE = "none"
+
+
+@dataclass(frozen=True, slots=True)
+class CalendarRun:
+    """One backup of a day."""
+
+    at_ms: int
+    state: DayState
+    job_id: str = ""
+    snapshot_id: str = ""
+    verified_ms: int = 0
+    error: str = ""
+
+
+@dataclass(slots=True)
+class CalendarDay:
+    """One day of a policy."""
+
+    date: date
+    state: DayState = DayState.NONE
+    runs: list[CalendarRun] = field(default_factory=list)
+
+
+def build_calendar(
+    jobs: Iterable[Job],
+    snapshots: Mapping[str, SnapshotSummary],
+    due_times_ms: Iterable[int],
+    zone: tzinfo,
+    now_ms: int,
+    *,
+    snapshots_complete: bool = True,
+) -> list[CalendarDay]:
+    """Return the last CALENDAR_DAYS days of one policy, the oldest first.
+
+    Args:
+        jobs: the backups of the policy.
+        snapshots: the snapshots of the policy that still exist, by id.
+        due_times_ms: when backups were due.
+        zone: the zone whose days are shown.
+        now_ms: Unix milliseconds.
+        snapshots_complete: `snapshots` is complete. Otherwise a missing one counts as kept.
+    """
+    today = _to_local_date(now_ms, zone)
+    days = {
+        day_date: CalendarDay(day_date)
+        for day_date in (today - timedelta(days_ago) for days_ago in reversed(range(CALENDAR_DAYS)))
+    }
+    runs = [_job_to_calendar_run(job, snapshots, snapshots_complete=snapshots_complete) for job in jobs]
+    # The coordinators forget old jobs. Their snapshots stay.
+    ids = {run.snapshot_id for run in runs}
+    runs += [_snapshot_to_calendar_run(snapshot) for snapshot in snapshots.values() if snapshot.id not in ids]
+    for run in sorted(runs, key=lambda run: run.at_ms):
+        if (day := days.get(_to_local_date(run.at_ms, zone))) is not None:
+            day.runs.append(run)
+    missed = {_to_local_date(at_ms, zone) for at_ms in due_times_ms if at_ms < now_ms - _GRACE_MS}
+    order = list(DayState)
+    for day in days.values():
+        if day.runs:
+            day.state = min((run.state for run in day.runs), key=order.index)
+        elif day.date in missed:
+            day.state = DayState.MISSED
+    return list(days.values())
+
+
+def extend_due_times(run_times_ms: list[int], now_ms: int, *, complete: bool) -> list[int]:
+    """Return when backups were due, from the first times of a schedule.
+
+    If the list is not complete and ends in the past, the policy runs many times a day. Then each further day counts.
+    """
+    return run_times_ms if complete else [*run_times_ms, *range(run_times_ms[-1], now_ms, DAY_MS // 2)]
+
+
+def _to_local_date(unix_ms: int, zone: tzinfo) -> date:
+    return datetime.fromtimestamp(unix_ms / 1000, zone).date()
+
+
+def _job_to_calendar_run(
+    job: Job, snapshots: Mapping[str, SnapshotSummary], *, snapshots_complete: bool
+) -> CalendarRun:
+    if job.state == JobState.JOB_STATE_SUCCEEDED:
+        snapshot = snapshots.get(job.snapshot_id)
+        if snapshot is not None:
+            return _snapshot_to_calendar_run(snapshot, job)
+        state = DayState.DELETED if snapshots_complete else DayState.MADE
+        return CalendarRun(job.started_ms, state, job.id, job.snapshot_id)
+    state = DayState.RUNNING if job.state == JobState.JOB_STATE_RUNNING else DayState.FAILED
+    error = job.error_message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
+    return CalendarRun(job.started_ms, state, job.id, error=error)
+
+
+def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None) -> CalendarRun:
+    at_ms, job_id = snapshot.log_position.time_ms, job.id if job is not None else ""
+    if snapshot.damage:
+        # Its own time is unknown.
+        at_ms = at_ms or (job.started_ms if job is not None else 0)
+        return CalendarRun(at_ms, DayState.FAILED, job_id, snapshot.id, error=snapshot.damage)
+    state = DayState.VERIFIED if snapshot.verified_ms else DayState.MADE
+    return CalendarRun(at_ms, state, job_id, snapshot.id, snapshot.verified_ms)
+
+
+# --- Which node is out of service, and why?
+
+
+def build_nodes_headline(nodes: NodeStatuses, now_ms: int) -> Headline:
+    """Return which nodes do not serve clients, and why."""
+    statuses = {member.node_id: status for member, status in nodes if isinstance(status, NodeStatus)}
+    unreachable = [member.node_id for member, _ in nodes if member.node_id not in statuses]
+    voters = [member.node_id for member, _ in nodes if not member.learner]
+    parts: list[tuple[str | int, ...]] = [
+        (f"Node {node} is {_STATE_TEXTS.get(status.serving, 'out of service')}{_format_state_reason(status)}",)
+        + (_describe_return_deadline(status) if status.serving in _DRAINED else (".",))
+        for node, status in statuses.items()
+        if status.serving != ServingState.SERVING_STATE_SERVING
+    ]
+    level = Urgency.NOTE if parts else Urgency.GOOD
+    if unreachable:
+        parts.insert(
+            0, (f"{format_node_ids(unreachable).capitalize()} {'do' if len(unreachable) > 1 else 'does'} not answer.",)
+        )
+        level = Urgency.WARN
+    if not any(status.role == NodeRole.NODE_ROLE_LEADER for status in statuses.values()):
+        reachable_voters = sum(node in statuses for node in voters)
+        reason = (
+            f"only {reachable_voters} of {len(voters)} voters answer"
+            if reachable_voters <= len(voters) // 2
+            else "no node leads"
+        )
+        parts.insert(0, (f"The cluster accepts no writes: {reason}.",))
+        level = Urgency.BAD
+    notes = [note for node, status in statuses.items() for note in _describe_node_problems(node, status, now_ms)]
+    if notes and level is not Urgency.BAD:
+        level = Urgency.WARN
+    if not_upgraded := explain_blocked_level(*get_cluster_levels(nodes), (member.node_id for member, _ in nodes)):
+        notes.append((not_upgraded,))
+    if not parts:
+        summary = "The node serves clients." if len(nodes) == 1 else f"All {len(nodes)} nodes serve clients."
+        parts = [(f"None. {summary}",)]
+    return Headline(level, parts[0], (*parts[1:], *notes))
+
+
+_STATE_TEXTS = {
+    ServingState.SERVING_STATE_DRAINING: "being drained",
+    ServingState.SERVING_STATE_DRAINED: "drained",
+    ServingState.SERVING_STATE_CATCHING_UP: "catching up with the log",
+    ServingState.SERVING_STATE_AWAITING_RESTORE: "waiting for a restore",
+}
+_DRAINED: Collection[int] = (ServingState.SERVING_STATE_DRAINING, ServingState.SERVING_STATE_DRAINED)
+
+
+def _will_return_to_service(status: NodeStatus) -> bool:
+    return status.HasField("lease") and status.node_id not in status.diverged_nodes
+
+
+def _format_state_reason(status: NodeStatus) -> str:
+    if status.serving in _DRAINED and _will_return_to_service(status):
+        return f": {status.lease.reason}"
+    return f": {status.history[-1].reason}" if status.history and status.history[-1].reason else ""
+
+
+def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:
+    return (
+        (". It returns by ", compute_lease_end_ms(status), " at the latest.")
+        if _will_return_to_service(status)
+        else (".",)
+    )
+
+
+def _describe_node_problems(node: int, status: NodeStatus, now_ms: int) -> Iterable[tuple[str | int, ...]]:
+    """Yield what an operator has to do."""
+    if status.disk.full:
+        free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
+        yield (f"The disk of node {node} is full: {free} free, {reserved} reserved. It accepts no writes.",)
+    if is_certificate_expiring(status, now_ms):
+        yield (f"The certificate of node {node} expires at ", status.certificate_expires_ms, ". Renew it.")
+
+
+# --- What is in a snapshot, and what will be deleted next?
+
+
+def build_retention_headline(plans: Mapping[str, Sequence[RetentionDecision]]) -> Headline:
+    """Return which snapshots will be deleted after the next backup of each policy. `plans` has them by policy."""
+    expiring = {name: [decision for decision in decisions if not decision.keep] for name, decisions in plans.items()}
+    parts: list[tuple[str | int, ...]] = []
+    for name, decisions in expiring.items():
+        if len(decisions) == 1:
+            parts.append(("The snapshot of ", decisions[0].at_ms, f" will be deleted after the next backup of {name}."))
+        elif decisions:
+            text = (
+                f"{len(decisions)} snapshots will be deleted after the next backup of {name}, the oldest of them from "
+            )
+            parts.append((text, min(decision.at_ms for decision in decisions), "."))
+    if not parts:
+        return Headline(Urgency.GOOD, ("No snapshot will be deleted after the next backup.",))
+    return Headline(Urgency.GOOD, parts[0], tuple(parts[1:]))
+
+
+# --- What did the last backup cost my clients?
+
+
+def build_impact_headline(job: Job | None) -> Headline:
+    """Return how a backup changed the latencies of client calls."""
+    if job is None:
+        return Headline(Urgency.NOTE, ("There was no backup yet.",))
+    running = job.state == JobState.JOB_STATE_RUNNING
+    during, before = job.clients.during, job.clients.before
+    calls = [
+        f"{kind} took {format_duration(_get_p99_us(during, kind) / 1e6)}"
+        + (f" instead of {format_duration(_get_p99_us(before, kind) / 1e6)}" if getattr(before, kind) else "")
+        for kind in ("writes", "reads")
+        if getattr(during, kind)
+    ]
+    nothing = "No calls of clients were measured yet." if running else "Nothing: clients made no calls."
+    parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
+    level = Urgency.NOTE if running else Urgency.GOOD
+    if job.clients.over_budget_ms:
+        budget, over = format_exact_duration(job.clients.budget_ms), format_duration(job.clients.over_budget_ms / 1000)
+        parts.append((f"The latency was above the budget of {budget} for {over}.",))
+        level = Urgency.WARN
+    if job.error_message:
+        parts.insert(0, (f"The backup failed: {job.error_message}",))
+        level = Urgency.WARN
+    return Headline(level, parts[0], tuple(parts[1:]))
+
+
+def _get_p99_us(wait: ClientWait, kind: str) -> int:
+    return int(getattr(wait, f"{kind}_p99_us"))
+
+
+# --- What is in my database?
+
+
+def build_database_headline(database: Database) -> Headline:
+    """Return how much a database has."""
+    records = sum(cluster.records for cluster in database.clusters)
+    classes, indexes = format_amount(len(database.classes), "classes"), format_amount(len(database.indexes), "indexes")
+    return Headline(Urgency.GOOD, (f"{format_amount(records, 'records')} in {classes}, with {indexes}.",))

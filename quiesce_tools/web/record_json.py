@@ -1,0 +1,190 @@
+"""The JSON of OrientDB's HTTP interface: records and rows as answers have them, and documents as clients send them.
+
+It is almost the JSON of an export. But dates are texts in UTC, a text that looks like a record id is a link, and an
+object with a record id is a link to that record.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from base64 import b64encode
+from collections.abc import Mapping
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from quiesce.errors import InvalidDocument
+from quiesce.records import (
+    RID,
+    Byte,
+    Custom,
+    Document,
+    EmbeddedSet,
+    Float,
+    Instant,
+    LinkBag,
+    LinkList,
+    LinkMap,
+    LinkSet,
+    Long,
+    RecordKind,
+    Short,
+    decode_document,
+)
+from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.values import is_collection, list_items, to_text
+from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
+from quiesce_tools.web.requests import encode_json
+
+_RID = re.compile(r"#\d{1,5}:\d{1,19}")
+# The codes of `@fieldTypes`. Other types follow from the JSON.
+_FIELD_TYPE_CODES: dict[type, str] = {
+    Byte: "b",
+    Short: "s",
+    Long: "l",
+    float: "d",
+    Float: "f",
+    Decimal: "c",
+    datetime: "t",
+    Instant: "t",
+    # As in OrientDB, which writes both like this.
+    date: "t",
+    bytes: "b",
+    Custom: "u",
+    RID: "x",
+    LinkList: "z",
+    LinkBag: "g",
+    LinkSet: "n",
+    LinkMap: "m",
+    set: "e",
+    EmbeddedSet: "e",
+}
+
+
+def row_to_json(row: Row) -> dict[str, Any]:
+    """Return a row as an object for JSON. A record has its id, version, class and types too."""
+    if not isinstance(row, RecordRow):
+        return {name: _value_to_json(value) for name, value in row.items()}
+    head = {"@type": "b" if row.kind is RecordKind.BLOB else "d", "@rid": str(row.rid), "@version": row.version}
+    return head | _document_to_json(row.document)
+
+
+def graph_element_to_json(row: RecordRow) -> dict[str, Any]:
+    """Return a vertex or an edge for the result of a query in the mode `graph`: without version, types and nulls."""
+    fields = {name: _value_to_json(value) for name, value in row.items() if value is not None}
+    return {"@rid": str(row.rid), "@class": row.class_name, **fields}
+
+
+def _document_to_json(document: Document) -> dict[str, Any]:
+    fields: dict[str, Any] = {} if document.class_name is None else {"@class": document.class_name}
+    types = []
+    for name, value in document.items():
+        if name == "@class":
+            continue
+        fields[name] = _value_to_json(value, in_record=True)
+        code = (
+            "l" if type(value) is int and not -(1 << 31) <= value < 1 << 31 else _FIELD_TYPE_CODES.get(type(value), "")
+        )
+        if code:
+            types.append(f"{name}={code}")
+    return fields | ({"@fieldTypes": ",".join(types)} if types else {})
+
+
+def _value_to_json(value: Any, *, in_record: bool = False) -> Any:
+    """Return a value that JSON can hold. Inside a record, an embedded document names its types."""
+    match value:
+        case None | bool() | str():
+            return value
+        case bytes():
+            return b64encode(value).decode()
+        case RID():
+            return str(value)
+        case Row():
+            return row_to_json(value) if value.rid is None else str(value.rid)
+        case Decimal():
+            return value if value.is_finite() else str(value)
+        case Float():
+            return float(value.format_shortest()) if math.isfinite(value) else to_text(value)
+        case float():
+            return value if math.isfinite(value) else to_text(value)
+        case int():
+            return int(value)
+        case date():
+            return to_text(value)
+        case Document() if in_record:
+            return {"@type": "d", "@version": 0, **_document_to_json(value)}
+        case Mapping():
+            return {key: _value_to_json(item, in_record=in_record) for key, item in value.items()}
+    return (
+        [_value_to_json(item, in_record=in_record) for item in list_items(value)]
+        if is_collection(value)
+        else to_text(value)
+    )
+
+
+class SubmittedDocument:
+    """A document that a client has sent, with its `@rid` and `@version` if it has them."""
+
+    def __init__(self, body: bytes) -> None:
+        """Read JSON.
+
+        Raises:
+            InvalidDocument: it is not a JSON object, or it cannot be a record.
+        """
+        try:
+            fields = parse_json(body)
+        except (ValueError, RecursionError) as error:
+            raise InvalidDocument(where="the request", detail=error) from None
+        if not isinstance(fields, JsonPairs):
+            raise InvalidDocument(where="the request", detail="it is not a JSON object")
+        named = dict(fields)
+        rid = named.get("@rid")
+        self.rid = RID.parse(rid) if isinstance(rid, str) and _RID.fullmatch(rid) else None
+        version = str(named.get("@version", ""))
+        self.version = int(version) if version.isdecimal() else None
+        self.class_name = named.get("@class")
+        if not isinstance(self.class_name, str | None):
+            raise InvalidDocument(where="the request", detail="@class is not a text")
+        text = to_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
+        self.document = Document((name, _convert_rid_strings(value)) for name, value in decode_document(text).items())
+        self._submitted_json = msgspec.json.decode(text)
+
+    def restore_unchanged_fields(self, stored: RecordRow) -> None:
+        """Replace each field that the client has sent back as it was served by the stored value.
+
+        The JSON lacks some of the types and the milliseconds. So a client that changes one field and sends the whole
+        record must not change the others.
+        """
+        served = msgspec.json.decode(encode_json(row_to_json(stored)))
+        for name, value in stored.items():
+            if name in self._submitted_json and self._submitted_json[name] == served[name]:
+                self.document[name] = value
+
+
+def _replace_records_with_rids(value: Any) -> Any:
+    """Replace objects with a record id by this id: clients send whole records for links."""
+    if isinstance(value, JsonPairs):
+        rid = dict(value).get("@rid")
+        if isinstance(rid, str) and _RID.fullmatch(rid):
+            return rid
+        return JsonPairs((name, _replace_records_with_rids(item)) for name, item in value)
+    return [_replace_records_with_rids(item) for item in value] if isinstance(value, list) else value
+
+
+def _convert_rid_strings(value: Any) -> Any:
+    """Replace texts such as `#12:0` by links."""
+    if isinstance(value, str):
+        return RID.parse(value) if _RID.fullmatch(value) else value
+    if type(value) is list:
+        return [_convert_rid_strings(item) for item in value]
+    if type(value) in (dict, Document):
+        return type(value)((key, _convert_rid_strings(item)) for key, item in value.items())
+    return value
+
+
+def convert_json_parameters(value: Any) -> Any:
+    """Return the values of a statement's parameters from JSON. Texts such as `#12:0` become links."""
+    return _convert_rid_strings(value)

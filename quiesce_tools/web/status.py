@@ -1,0 +1,279 @@
+"""The status page at `/`: its files, and the paths below `/status/` from which it reads JSON.
+
+The page only reads. Each request has the rights of the user who has logged in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import hashlib
+import mimetypes
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+from zoneinfo import ZoneInfo
+
+import msgspec
+from starlette.datastructures import Headers
+from starlette.responses import Response
+
+from quiesce.client import AsyncClient
+from quiesce.client.statements import StatementThread
+from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
+from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.rows import RecordRow
+from quiesce.text import clock_ms
+from quiesce.v1.node_pb2 import Member, NodeStatus
+from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.web.backups import BackupReader
+from quiesce_tools.web.databases import describe_database
+from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
+from quiesce_tools.web.record_json import graph_element_to_json
+from quiesce_tools.web.requests import JSON, WebRequest, WebSession, build_json_response
+from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+
+# Nothing may be loaded from another host, and no other page may show this one in a frame.
+_CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
+_PAGE_DIRECTORY = Path(__file__).with_name("page")
+# What the page gets if `quiesce web` has no address of a coordinator.
+_NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
+_NO_BACKUPS: dict[str, dict[str, Any]] = {
+    "backups": {"policies": [], "snapshots": [], "jobs": []},
+    "job": {"job": None},
+    "retention": {"decisions": {}},
+}
+
+
+class PageFiles:
+    """The files of the page by their paths, compressed. The page itself has the empty path."""
+
+    def __init__(self, directory: Path = _PAGE_DIRECTORY) -> None:
+        self._files = {}
+        for path in directory.rglob("*.*"):
+            content = path.read_bytes()
+            media_type = mimetypes.guess_type(path.name)[0] or "application/octet-stream"
+            etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+            name = path.relative_to(directory).as_posix()
+            self._files["" if name == "index.html" else f"status/{name}"] = (
+                gzip.compress(content, mtime=0),
+                media_type,
+                etag,
+            )
+
+    def serve_file(self, path: str, headers: Headers) -> Response | None:
+        """Return a file, or None if there is no such file."""
+        if path not in self._files:
+            return None
+        content, media_type, etag = self._files[path]
+        # The browser asks each time whether its copy is current, so a new version is used at once.
+        response_headers = {
+            "ETag": etag,
+            "Cache-Control": "no-cache",
+            "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
+            "Vary": "Accept-Encoding",
+        }
+        if headers.get("if-none-match") == etag:
+            return Response(None, HTTPStatus.NOT_MODIFIED, response_headers)
+        if "gzip" in headers.get("accept-encoding", ""):
+            return Response(
+                content, HTTPStatus.OK, response_headers | {"Content-Encoding": "gzip"}, media_type=media_type
+            )
+        return Response(gzip.decompress(content), HTTPStatus.OK, response_headers, media_type=media_type)
+
+
+class StatusPage:
+    """The JSON that the page reads. `coordinator` has the addresses of the coordinators; empty: unknown."""
+
+    def __init__(self, coordinator: str) -> None:
+        self._coordinator = coordinator
+        # A user's clients end with the client for the nodes, which belongs to the log-in.
+        self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
+        self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
+            ("GET", "nodes"): self._read_nodes,
+            ("GET", "backups"): self._read_backups,
+            ("GET", "job"): self._read_job,
+            ("GET", "retention"): self._read_retention,
+            ("GET", "snapshot"): self._read_snapshot,
+            ("GET", "databases"): list_databases,
+            ("GET", "database"): show_database,
+            ("POST", "query"): run_query,
+            ("POST", "graph"): read_graph,
+        }
+
+    async def respond(self, request: WebRequest) -> Response:
+        """Answer a request for JSON. The first argument of the path says what. Raises QuiesceError."""
+        name = request.get_path_argument(0)
+        if name in _NO_BACKUPS and not self._coordinator:
+            return build_json_response({"answer": _NO_COORDINATOR_HEADLINE, **_NO_BACKUPS[name]})
+        handler = self._routes.get((request.method, name))
+        if handler is None:
+            return _build_error_response(HTTPStatus.NOT_FOUND, "NOT_FOUND", "The status page has no such path.")
+        try:
+            # A statement has a limit of its own.
+            async with asyncio.timeout(STATUS_REQUEST_S if request.method == "GET" else None):
+                result = await handler(request)
+            return result if isinstance(result, Response) else build_json_response(result)
+        except TimeoutError:
+            detail = f"No answer within {STATUS_REQUEST_S} s."
+            return _build_error_response(HTTPStatus.GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", detail)
+
+    async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
+        client = request.session.client
+        statuses = await client.admin.statuses()
+        commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
+        return {
+            "cluster_id": client.cluster_id,
+            "answer": build_nodes_headline(statuses, clock_ms()),
+            "nodes": [_node_to_json(member, status, commit_index) for member, status in statuses],
+        }
+
+    async def _read_backups(self, request: WebRequest) -> dict[str, Any]:
+        """`zone` is the time zone of the calendar."""
+        try:
+            zone = ZoneInfo(request.options.get("zone", "UTC"))
+        except (ValueError, OSError):
+            zone = ZoneInfo("UTC")
+        client = request.session.client
+        if client.cluster_id is None:
+            # Clusters may share a repository.
+            with contextlib.suppress(QuiesceError):
+                await client.admin.members()
+        return await self._get_backup_reader(request).read_overview(client.cluster_id, zone)
+
+    async def _read_job(self, request: WebRequest) -> dict[str, Any]:
+        return await self._get_backup_reader(request).read_job(request.get_path_argument(1))
+
+    async def _read_retention(self, request: WebRequest) -> dict[str, Any]:
+        return await self._get_backup_reader(request).read_retention_plans()
+
+    async def _read_snapshot(self, request: WebRequest) -> dict[str, Any]:
+        return await self._get_backup_reader(request).read_snapshot_details(
+            request.get_path_argument(1), request.options.get("place", "")
+        )
+
+    def _get_backup_reader(self, request: WebRequest) -> BackupReader:
+        client = request.session.client
+        if client not in self._readers:
+            self._readers[client] = BackupReader(self._coordinator, client.token)
+        return self._readers[client]
+
+
+def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:
+    return build_json_response({"reason": reason, "message": message}, status)
+
+
+def build_page_error_response(error: QuiesceError) -> Response:
+    """Return an error in the form that the page reads."""
+    status = HTTPStatus.FORBIDDEN if isinstance(error, NotAllowed) else HTTPStatus.BAD_REQUEST
+    return _build_error_response(
+        HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason(), error.message()
+    )
+
+
+def build_login_required_response(message: str = "Log in first.") -> Response:
+    """Return the answer to a request without a session."""
+    return _build_error_response(HTTPStatus.UNAUTHORIZED, "NOT_AUTHENTICATED", message)
+
+
+def parse_login_body(body: bytes) -> tuple[str, str]:
+    """Return the name and the password in a request.
+
+    Raises:
+        InvalidRequest: there are none.
+    """
+    try:
+        payload = msgspec.json.decode(body, type=dict[str, str])
+        return payload["user"], payload["password"]
+    except (msgspec.DecodeError, KeyError):
+        raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
+
+
+def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
+    identity = {"id": member.node_id, "address": member.address, "learner": member.learner}
+    if isinstance(status, QuiesceError):
+        return identity | {"role": "?", "serving": "unreachable", "error": status.message()}
+    return identity | {
+        **fields_to_json(status, "role", "serving", "version", "log_bytes"),
+        "lag": max(commit_index - status.applied_index, 0),
+        "disk": fields_to_json(status.disk, "free_bytes", "reserve_bytes", "full"),
+        "history": [fields_to_json(change, "state", "at_ms", "reason") for change in reversed(status.history)],
+    }
+
+
+_EDGE_PREFIXES = ("out_", "in_")
+
+
+async def list_databases(request: WebRequest) -> dict[str, Any]:
+    """Return the names of the databases."""
+    return {"databases": [database.name for database in await request.session.client.list_databases()]}
+
+
+async def show_database(request: WebRequest) -> dict[str, Any]:
+    """Return the classes of a database, with their properties, indexes and numbers of records."""
+    database = await request.session.client.database(request.get_path_argument(1))
+    description, catalog = describe_database(database, request.session.user), Catalog(database)
+    kinds = {
+        definition.name: "vertex"
+        if catalog.is_subclass(definition.name, "V")
+        else "edge"
+        if catalog.is_subclass(definition.name, "E")
+        else ""
+        for definition in database.classes
+    }
+    classes = [{**class_json, "kind": kinds[class_json["name"]]} for class_json in description["classes"]]
+    return {"answer": build_database_headline(database), "classes": classes}
+
+
+async def run_query(request: WebRequest) -> Response:
+    """Run a statement that only reads, and return at most STATUS_ROWS rows."""
+    statement = SubmittedStatement(await _read_statement_text(request), limit=STATUS_ROWS)
+    body = await request.run_in_thread(
+        lambda thread: StatementExecution(request, thread, statement, read_only=True).render_json()
+    )
+    return Response(body, HTTPStatus.OK, media_type=JSON)
+
+
+async def read_graph(request: WebRequest) -> dict[str, Any]:
+    """Run a query, and return its vertices and edges. A vertex has the numbers of its edges instead of their ids."""
+    statement = SubmittedStatement(await _read_statement_text(request), graph=True, limit=STATUS_VERTICES)
+
+    def build_graph_json(thread: StatementThread) -> dict[str, Any]:
+        vertices, edges = StatementExecution(request, thread, statement, read_only=True).collect_subgraph()
+        visible_rids = {str(vertex.rid) for vertex in vertices[:STATUS_VERTICES]}
+        edge_objects = [graph_element_to_json(edge) for edge in edges]
+        return {
+            "vertices": [_vertex_to_json(vertex) for vertex in vertices[:STATUS_VERTICES]],
+            "edges": [
+                edge for edge in edge_objects if edge.get("out") in visible_rids and edge.get("in") in visible_rids
+            ],
+            "hidden": len(vertices) - len(visible_rids),
+        }
+
+    return await request.run_in_thread(build_graph_json)
+
+
+async def _read_statement_text(request: WebRequest) -> str:
+    """Return the text of a statement, and let it run in the database of the path."""
+    request.session = WebSession(request.session.user, request.get_path_argument(1), request.session.client)
+    try:
+        return msgspec.json.decode(await request.read_body(), type=dict[str, str])["command"]
+    except (msgspec.DecodeError, KeyError):
+        raise InvalidRequest(detail="the request has no `command`") from None
+
+
+def _vertex_to_json(row: RecordRow) -> dict[str, Any]:
+    fields = graph_element_to_json(row)
+    links = {
+        name: value for name, value in fields.items() if name.startswith(_EDGE_PREFIXES) and isinstance(value, list)
+    }
+    return {name: value for name, value in fields.items() if name not in links} | {
+        "@edges": {name: len(value) for name, value in links.items() if value}
+    }

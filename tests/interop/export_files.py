@@ -1,0 +1,17 @@
+"""The exports that go both ways between Quiesce and OrientDB."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.paths import EXAMPLES, ROOT
+
+SHARED = ROOT.parent / "shared" / "orientdb-exports"
+# Small files for one purpose each.
+CASES = ROOT / "tests" / "interop" / "cases"
+
+
+def find_export_files() -> list[Path]:
+    """Return the export files that are on this machine, the project's own first; one of a name."""
+    found = [*sorted(EXAMPLES.glob("*.json*")), *sorted(SHARED.glob("*.json*")), *sorted(SHARED.glob("*/*.json*"))]
+    return list({path.name: path for path in reversed(found)}.values())[::-1]

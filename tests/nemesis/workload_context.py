@@ -1,0 +1,84 @@
+"""The objects that all clients of a run share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, Protocol
+
+from quiesce import AsyncClient
+from quiesce.records import RID, Record
+from tests.nemesis.history import Operation
+from tests.nemesis.monitor import NodeMonitor
+from tests.nemesis.nodes import Nodes
+from tests.nemesis.raw_client import RawClient
+from tests.nemesis.recorder import Recorder
+
+# Timeouts of client calls: shorter than some faults, longer than most.
+_TIMEOUTS_S = (2.0, 5.0, 12.0)
+
+
+@dataclass(slots=True)
+class WorkloadContext:
+    """The cluster as clients see it. All random numbers depend only on the seed and a name."""
+
+    seed: int
+    nodes: Nodes
+    recorder: Recorder
+    watch: NodeMonitor
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def addresses(self) -> list[str]:
+        return [self.nodes.addresses[node] for node in self.nodes.ids]
+
+    def random(self, name: str) -> Random:
+        return Random(f"{self.seed} {name}")
+
+    @asynccontextmanager
+    async def client(self, name: str) -> AsyncIterator[AsyncClient]:
+        timeout_s = self.random(f"timeout of {name}").choice(_TIMEOUTS_S)
+        async with AsyncClient(self.addresses, timeout_s=timeout_s, name=name) as client:
+            yield client
+
+    @asynccontextmanager
+    async def raw(self, name: str) -> AsyncIterator[RawClient]:
+        raw = RawClient(self.nodes, self.random(f"nodes of {name}"))
+        try:
+            yield raw
+        finally:
+            await raw.close()
+
+    async def turns(self, rng: Random, pause_s: float) -> AsyncIterator[int]:
+        """Yield 0, 1, 2, ... until the run is over, with an average pause of `pause_s`."""
+        turn = 0
+        while not self.over.is_set():
+            yield turn
+            turn += 1
+            await asyncio.sleep(rng.uniform(0, 2 * pause_s))
+
+
+Contents = dict[str, dict[RID, Record]]
+
+
+class Workload(Protocol):
+    """Clients of one kind, with the checks of their observations."""
+
+    async def prepare(self, client: AsyncClient) -> None:
+        """Create the data for the clients, before the faults begin."""
+        ...
+
+    def clients(self) -> Iterator[Coroutine[Any, Any, None]]:
+        """Return coroutines that work until the run is over."""
+        ...
+
+    def judge(self, contents: Contents) -> None:
+        """Check the observations against the final content of all nodes: the records by database."""
+        ...
+
+    def histories(self) -> dict[str, list[Operation]]:
+        """Return the operations by key."""
+        ...

@@ -1,0 +1,42 @@
+"""Sets some limits of the product to very small values, so that runs reach them often."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import ModuleType
+
+from nodes.raft import applier
+from nodes.state import replicated_state, sessions
+
+_SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
+    # A run can have several small limits. The cluster still makes progress with each of these values.
+    (sessions, "MAX_SESSIONS", (2, 4)),
+    (sessions, "MAX_OUTCOMES", (2, 5)),
+    (sessions, "OUTCOMES", (3, 10)),
+    (sessions, "OUTCOMES_BYTES", (200, 1_000)),
+    (replicated_state, "FLUSH_BYTES", (1, 300)),
+    (replicated_state, "FLUSH_INDEX_BYTES", (1, 60)),
+    (replicated_state, "SYNC_ENTRIES", (1, 20)),
+    (applier, "_MERGED_BYTES", (0, 300)),
+]
+_DEFAULT_LIMITS = {(module, name): getattr(module, name) for module, name, _ in _SMALL_LIMITS}
+
+
+@contextmanager
+def override_limits(seed: int) -> Iterator[dict[str, int]]:
+    """Set the limits for a run, and yield the changed ones. Afterwards, restore the values of the daemon."""
+    rng = random.Random(f"{seed} bounds")
+    few = rng.random() < 0.5
+    changed = {}
+    for module, name, values in _SMALL_LIMITS:
+        value = rng.choice(values)
+        if few and rng.random() < 0.4:
+            setattr(module, name, value)
+            changed[name] = value
+    try:
+        yield changed
+    finally:
+        for module, name, _ in _SMALL_LIMITS:
+            setattr(module, name, _DEFAULT_LIMITS[module, name])

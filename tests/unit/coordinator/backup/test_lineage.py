@@ -1,0 +1,157 @@
+"""When a cluster may add snapshots to a repository, and whose snapshots its policies may delete."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordinator.backup.lineage import HistoryDecisions, OwnLog, find_conflicts, inherit_decisions
+from coordinator.retention.pruner import (
+    CopyConstraints,
+    SnapshotOwner,
+    plan_repository_retention,
+    remove_expired_snapshot,
+)
+from coordinator.schedule.policies import RetentionSettings
+from coordinator.state.cluster_watch import find_replacement_cluster
+from quiesce.errors import HistoryConflict, NotAllowed, UnknownSnapshot
+from quiesce.v1.access_pb2 import ROLE_ADMIN
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.v1.snapshot_pb2 import HandOverSnapshotsRequest
+from quiesce_core.repository import open_repository
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
+from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
+from quiesce_core.snapshot.history import Lineage
+from tests.unit.coordinator.fakes import (
+    FakeCluster,
+    LeadingJobs,
+    make_draft,
+    make_histories,
+    make_pruner,
+    make_snapshots_service,
+    new_repository,
+    new_threads,
+)
+from tests.unit.quiesce_core.snapshot.test_history import FIRST, LATER, RESTORED, manifest, of_old_version
+
+LOG = OwnLog(commit_index=LATER + 50, job_ids=frozenset({"known"}), jobs_since_ms=100)
+
+
+def make_job_manifest(job_id: str, started_ms: int) -> Manifest:
+    return manifest(RESTORED, LATER, impact={"job_id": job_id, "started_ms": started_ms})
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "is_conflict"),
+    [
+        pytest.param(make_job_manifest("known", 200), False, id="own"),
+        pytest.param(make_job_manifest("deleted", 100), False, id="own, older than the jobs"),
+        pytest.param(manifest(FIRST, 30), False, id="ancestor"),
+        pytest.param(manifest(RESTORED.derive_successor("d4", LATER), 2 * LATER), False, id="descendant"),
+        pytest.param(manifest(Lineage("e5", "bank"), 5), False, id="other name"),
+        pytest.param(manifest(Lineage("e5", "shop"), 5), True, id="same name"),
+        pytest.param(of_old_version(5), True, id="the id is the name"),
+        pytest.param(manifest(FIRST.derive_successor("c3", 20), LATER), True, id="sibling"),
+        pytest.param(manifest(RESTORED, LATER + 51), True, id="ahead of the log"),
+        pytest.param(make_job_manifest("unknown", 200), True, id="set back, and the log has grown again"),
+    ],
+)
+def test_conflicting_snapshots_block_backup(snapshot: Manifest, is_conflict: bool) -> None:
+    assert bool(find_conflicts([snapshot], RESTORED, LOG, HistoryDecisions())) is is_conflict
+
+
+def test_a_restored_cluster_inherits_only_what_was_confirmed_in_its_history() -> None:
+    snapshots = [
+        manifest(FIRST, 20, unrelated_clusters=["lost"]),
+        manifest(Lineage("e5", "shop"), 5, unrelated_clusters=["e6"]),
+    ]
+    assert inherit_decisions(HistoryDecisions(), snapshots, RESTORED).unrelated_clusters == {"lost"}
+
+
+def publish(repository: str, snapshot_id: str, cluster_id: str, index: int) -> None:
+    """Publish a snapshot of policy `nightly` of a cluster that has the name of the fake one."""
+    snapshot = msgspec.structs.replace(
+        decode_manifest(make_draft(repository, snapshot_id, 1, 1)),
+        cluster_id=cluster_id,
+        cluster_name="fake",
+        policy="nightly",
+        log_position=ManifestPosition(1, index, index, 1),
+    )
+    open_repository(repository).publish_manifest(snapshot)
+
+
+@pytest.mark.parametrize(("cluster_id", "words"), [("lost", "another cluster"), ("fake", "ahead of its log")])
+async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
+    tmp_path: Path, cluster_id: str, words: str
+) -> None:
+    repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
+    publish(repository, "old", cluster_id, 5_000)
+    assert await histories.confirm_new_history(repository, new_threads(), dry_run=True)
+    with pytest.raises(HistoryConflict, match=f"{words}.*quiesce restore old .*snapshots new-history"):
+        await histories.check_history_conflicts(repository)
+    await histories.confirm_new_history(repository, new_threads(), dry_run=False)
+    await histories.check_history_conflicts(repository)
+
+    publish(repository, "new", "fake", 7)
+    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    assert [
+        decision.snapshot_id
+        for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
+    ] == ["new"]
+    publish(repository, "third", "another", 5)
+    with pytest.raises(HistoryConflict, match="third"):
+        await histories.check_history_conflicts(repository)
+
+
+async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
+    repository, cluster = new_repository(tmp_path), FakeCluster()
+    publish(repository, "old", "lost", 5)
+    coordinator = LeadingJobs(cluster)
+    coordinator.start()
+    try:
+        runner = await coordinator.jobs.start_backup(CreateBackupRequest(), repository)
+        await runner.task
+    finally:
+        await coordinator.stop()
+    assert isinstance(runner.job.build_error(), HistoryConflict)
+    assert cluster.drained == []
+
+
+async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path: Path) -> None:
+    repository, histories = new_repository(tmp_path), make_histories(FakeCluster())
+    publish(repository, "old", "lost", 5)
+    publish(repository, "new", "fake", 7)
+    with pytest.raises(UnknownSnapshot):
+        await histories.find_other_cluster_snapshots(repository, new_threads(), "id:fake")
+    await histories.adopt_snapshots((await histories.find_other_cluster_snapshots(repository, new_threads(), "lo"))[0])
+    publish(repository, "later", "lost", 6)
+    owner = SnapshotOwner("fake", "nightly", RetentionSettings(last=1), await histories.load_decisions())
+    opened = open_repository(repository)
+    assert {d.snapshot_id: d.keep for d in plan_repository_retention(opened, owner, CopyConstraints(), 0)} == {
+        "new": True,
+        "old": False,
+    }
+    assert remove_expired_snapshot(opened, owner, CopyConstraints(), "old", ["new"], 0)
+
+
+async def test_handing_over_another_history_needs_the_right_purge(tmp_path: Path) -> None:
+    repository = new_repository(tmp_path)
+    publish(repository, "old", "lost", 5)
+    service = make_snapshots_service(make_pruner(FakeCluster(), repository, int), repository, int)
+    token = CALLER.set(Caller("admin", ROLE_RIGHTS[ROLE_ADMIN]))
+    try:
+        with pytest.raises(NotAllowed, match="purge"):
+            await service.HandOver(HandOverSnapshotsRequest(cluster_id="lost"), None)
+    finally:
+        CALLER.reset(token)
+
+
+def test_a_coordinator_follows_only_a_cluster_that_has_replaced_its_own() -> None:
+    new = NodeStatus(cluster_id="b2", cluster_name="shop", leader_id=1)
+    assert find_replacement_cluster(FIRST, [new]) == "b2"
+    assert not find_replacement_cluster(FIRST, [new, NodeStatus(cluster_id="a1", cluster_name="shop")])
+    assert not find_replacement_cluster(FIRST, [NodeStatus(cluster_id="b2", cluster_name="bank", leader_id=1)])
+    assert not find_replacement_cluster(FIRST, [NodeStatus(cluster_name="shop")])

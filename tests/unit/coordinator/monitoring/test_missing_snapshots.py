@@ -1,0 +1,83 @@
+"""Snapshots that disappear from a repository: a real directory, and the coordinator's documents in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
+from coordinator.repositories.known_repositories import KnownRepositories
+from quiesce_core.repository import open_repository, storage
+from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.garbage import ABANDONED_MS, collect_garbage
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.snapshot import decode_manifest
+from tests.unit.coordinator.fakes import FakeCluster, make_draft
+
+START = 1_795_000_000_000
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> str:
+    """A repository with the snapshots s1 to s4."""
+    place = str(tmp_path / "backups")
+    repository = open_repository(place, create=True)
+    for number in range(1, 5):
+        repository.publish_manifest(decode_manifest(make_draft(place, f"s{number}", 2, 5)))
+    return place
+
+
+def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str, tmp_path: Path) -> None:
+    now = [START]
+    cluster, copy = FakeCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
+    repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
+    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+
+    def reported() -> list[str]:
+        return [one.id for one in watch.list_missing(place, repository.list_snapshot_ids())]
+
+    async def check() -> None:
+        for location in names.values():
+            await watch.check_repository(location)
+        assert reported() == []
+        # Another process deletes s1 with Quiesce. The file of another snapshot is removed without it.
+        remove_snapshot(repository, "s1", lambda _: None, now_ms=START)
+        for gone in ("s2", "s3"):
+            repository.objects.delete(storage.format_manifest_name(gone))
+        await watch.check_repository(place)
+        assert reported() == ["s2", "s3"]
+        now[0] += 2 * ABANDONED_MS
+        collect_garbage(repository, now[0])
+        await watch.check_repository(place)
+        # Another coordinator learns it from the cluster.
+        other = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, names), lambda: now[0])
+        assert await other.load_missing_counts() == {"default": 2, "unused": 0}
+        assert "since 2026-11-18" in other.list_missing(place, ())[0].damage
+        copy_snapshot(copy, repository, copy.read_manifest("s2"), lambda _done, _total: None)
+        assert reported() == ["s3"]
+        remove_snapshot(repository, "s3", lambda _: None, now_ms=now[0])
+        await watch.check_repository(place)
+        assert await other.load_missing_counts() == {"default": 0, "unused": 0}
+        # A new repository in the same place has nothing to miss.
+        shutil.rmtree(place)
+        await watch.check_repository(place)
+        await KnownRepositories(cluster, names).store_protection(
+            place, open_repository(place, create=True).protection, accept=True
+        )
+        await watch.check_repository(place)
+        assert reported() == []
+
+    asyncio.run(check())
+
+
+async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
+    cluster, objects = FakeCluster(), open_repository(place).objects
+    watch = MissingSnapshotMonitor(cluster, KnownRepositories(cluster, {"default": place}), lambda: START)
+    await watch.check_repository(place)
+    objects.delete(storage.format_manifest_name("s4"))
+    objects.put_if_absent(f"{storage.TOMBSTONES}/s4.0123456789abcdef.json", b"forged")
+    await watch.check_repository(place)
+    assert await watch.load_missing_counts() == {"default": 1}

@@ -1,0 +1,161 @@
+"""The cluster remembers the protection of its repositories. Each call of `start` is a restart or a failover."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
+from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.repositories.known_repositories import KnownRepositories
+from quiesce.errors import NoLeader, NotAllowed, RepositoryChanged, RepositoryMissing
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
+from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.snapshot_pb2 import AcceptRepositoryRequest
+from quiesce_core.repository import open_repository, storage
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.server.access import Caller, get_required_right
+from quiesce_core.snapshot.containers import seal_json
+from tests.s3_server import LOCKED_BUCKET, S3Server
+from tests.unit.coordinator.fakes import FakeCluster, make_draft
+from tests.unit.coordinator.snapshots.test_copier import HOUR, CopierFixture
+from tests.unit.quiesce_core.repository.conftest import s3
+
+__all__ = ["s3"]
+KEY = generate_key()
+
+
+def start(cluster: FakeCluster, location: str) -> Repositories:
+    return Repositories(RepositoryThreads(KnownRepositories(cluster, {"default": location})))
+
+
+@pytest.fixture
+def cluster() -> FakeCluster:
+    return FakeCluster()
+
+
+@pytest.fixture
+async def location(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """An encrypted repository that the cluster has seen, without a backup: as after an upgrade."""
+    (tmp_path / "key").write_text(KEY)
+    monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "key"))
+    address = str(tmp_path / "repository")
+    create_repository(address, {"cluster": KEY}, 1)
+    await MissingSnapshotMonitor(cluster, start(cluster, address).known_repositories, lambda: 1).check_repository(
+        address
+    )
+    return address
+
+
+@pytest.mark.parametrize("change", ["same key", "key no longer configured", "exempted"])
+async def test_a_replaced_repository_is_refused_until_it_is_accepted(
+    cluster: FakeCluster, location: str, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running = start(cluster, location)
+    await running.check_writable(location)
+    manifest = make_draft(location, "s1", 2, 5)
+    shutil.rmtree(location)
+    if change == "exempted":
+        monkeypatch.setenv(PLAIN_VARIABLE, location)
+    elif change == "key no longer configured":
+        monkeypatch.delenv(KEY_FILE_VARIABLE)
+    create_repository(location, {"cluster": KEY} if change == "same key" else {}, 1)
+    make_draft(location, "s1", 2, 5)
+    with pytest.raises(RepositoryChanged):
+        await running.publish_snapshot(location, manifest, 5, {}, {})
+    with pytest.raises(RepositoryChanged, match="quiesce repository accept"):
+        await start(cluster, location).check_writable(location, create=True)
+    with pytest.raises(RepositoryChanged):
+        await start(cluster, location).list_snapshots(location)
+    assert (await running.get_status("default", location)).error_reason == RepositoryChanged.reason()
+    actual = open_repository(location).protection
+    with pytest.raises(RepositoryChanged):
+        await running.accept_repository(location, actual._replace(id="what the administrator saw before"))
+    await start(cluster, location).accept_repository(location, actual)
+    await running.check_writable(location)
+
+
+@pytest.mark.xdist_group("s3")
+async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(cluster: FakeCluster, s3: S3Server) -> None:
+    source, target = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))
+    create_repository(source, {}, 1, lock_days=3)
+    repositories = start(cluster, source)
+    await repositories.check_writable(source)
+    assert "--lock-days 3`" in (await repositories.get_status("offsite", target, [source])).error_fields["detail"]
+
+
+async def test_a_lost_or_new_address_never_gets_a_weaker_repository(
+    cluster: FakeCluster, location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(KEY_FILE_VARIABLE)
+    shutil.rmtree(location)
+    moved = str(tmp_path / "moved")
+    for address in (location, moved):
+        for create in (False, True):
+            with pytest.raises(RepositoryMissing, match=r"init \S+ --key-file"):
+                await start(cluster, address).check_writable(address, create=create)
+    create_repository(moved, {}, 1)
+    with pytest.raises(RepositoryChanged):
+        await start(cluster, moved).check_writable(moved)
+    await start(cluster, moved).accept_repository(moved, open_repository(moved).protection)
+    await start(cluster, f"{moved}-again").check_writable(f"{moved}-again")
+
+
+@pytest.mark.xdist_group("s3")
+async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: FakeCluster, s3: S3Server) -> None:
+    address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
+    create_repository(address, {}, 1, 30)
+    await start(cluster, address).check_writable(address)
+    repository = open_repository(address)
+    for changed in ({"version": 2, "lock_days": 1}, {"version": 1}):
+        repository.objects.replace(
+            storage.FORMAT, seal_json({"format": "quiesce-repository", "id": repository.id, **changed})
+        )
+        with pytest.raises(RepositoryChanged, match="locked for 30 days"):
+            await start(cluster, address).check_writable(address)
+    repository.objects.delete(storage.FORMAT)
+    with pytest.raises(RepositoryMissing, match="--lock-days 30"):
+        await start(cluster, address).check_writable(address, create=False)
+    await start(cluster, address).check_writable(address, create=True)
+    assert open_repository(address).protection.lock_days == 30
+    await start(cluster, address).check_writable(address, create=False)
+
+
+@pytest.mark.xdist_group("s3")
+async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted(s3: S3Server, tmp_path: Path) -> None:
+    site = CopierFixture(tmp_path, source=s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET))
+    create_repository(str(site.here), {}, 1, 1)
+    snapshot_id = await site.backup(10)
+    # `copy` creates the plain target when it lists the copies.
+    for remedy in ("use a bucket with object lock", "quiesce repository accept"):
+        assert await site.copy() == []
+        assert remedy in (await site.policy()).get_copy_state("offsite").last_error
+        site.time_ms += HOUR
+    await Repositories(RepositoryThreads(site.known)).accept_repository(
+        str(site.there), open_repository(site.there).protection
+    )
+    assert await site.copy() == [snapshot_id]
+
+
+async def test_without_the_cluster_snapshots_are_read_but_not_written(cluster: FakeCluster, location: str) -> None:
+    cluster.fail["scan"] = [NoLeader(), NoLeader()]
+    repositories = start(cluster, location)
+    assert await repositories.list_snapshots(location) == []
+    with pytest.raises(NoLeader):
+        await repositories.check_writable(location)
+
+
+def test_only_an_administrator_replaces_a_repository() -> None:
+    operator, admin = (Caller.from_user(User(name="u", roles=[role])) for role in (ROLE_OPERATOR, ROLE_ADMIN))
+    for method, request in (
+        ("Snapshots/AcceptRepository", AcceptRepositoryRequest()),
+        ("Backups/Create", CreateBackupRequest(create_repository=True)),
+    ):
+        right = get_required_right(f"/quiesce.v1.{method}")
+        admin.authorize_request(request, right)
+        with pytest.raises(NotAllowed):
+            operator.authorize_request(request, right)

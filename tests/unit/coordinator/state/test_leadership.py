@@ -1,0 +1,165 @@
+"""Which of several coordinators leads."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from coordinator.state.documents import DocumentClass, DocumentStore
+from coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
+from quiesce import errors
+from tests.unit.coordinator.fakes import FakeCluster
+from tests.virtual_time import in_virtual_time
+from tests.waiting import until
+
+NOTES = DocumentClass(
+    "Note", key="name", encode=lambda name: {"name": name}, decode=lambda document: str(document["name"])
+)
+
+
+def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:
+    watch, lease = LeaseWatch("me", 1_000), LeaderLease("jobs", "other", "a:1", 3, 7)
+    assert not watch.can_acquire(lease, 10_000)
+    assert not watch.can_acquire(lease, 10_999)
+    beat = replace(lease, beats=8)
+    assert not watch.can_acquire(beat, 11_000)
+    assert not watch.can_acquire(beat, 11_999)
+    assert watch.can_acquire(beat, 12_000)
+    # Another holder's first beat may look like the last of the one before.
+    assert not watch.can_acquire(replace(beat, term=4), 12_001)
+
+
+def test_released_or_own_lease_is_acquired_at_once() -> None:
+    lease = LeaderLease("jobs", "other", "a:1", 3, 7)
+    assert LeaseWatch("me", 1_000).can_acquire(replace(lease, holder=""), 0)
+    assert LeaseWatch("other", 1_000).can_acquire(lease, 0)
+
+
+class Candidates:
+    """Coordinators over one cluster, with a clock that each reads its own way."""
+
+    def __init__(self) -> None:
+        self.cluster = FakeCluster()
+        self.tasks: dict[str, asyncio.Task[None]] = {}
+        self.of: dict[str, Leadership] = {}
+        self.late_ms: dict[str, int] = {}
+
+    def start(self, name: str) -> Leadership:
+        def clock_ms() -> int:
+            return int(asyncio.get_running_loop().time() * 1000) + self.late_ms.get(name, 0)
+
+        self.of[name] = Leadership(self.cluster, holder=name, address=f"{name}:1", clock_ms=clock_ms, ttl_ms=500)
+        self.tasks[name] = asyncio.create_task(self.of[name].run())
+        return self.of[name]
+
+    async def kill(self, name: str) -> None:
+        self.tasks[name].cancel()
+        await asyncio.gather(self.tasks[name], return_exceptions=True)
+
+
+@in_virtual_time
+async def test_a_cluster_that_hangs_does_not_delay_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    candidates = Candidates()
+    leader = candidates.start("one")
+    await asyncio.wait_for(leader.gained.wait(), 5)
+    monkeypatch.setattr(candidates.cluster, "write", lambda *_, **__: asyncio.Event().wait())
+    await asyncio.wait_for(leader.release(), 5)
+    assert not leader.is_leader
+    await candidates.kill("one")
+
+
+@in_virtual_time
+async def test_standby_takes_over_when_leader_dies() -> None:
+    candidates = Candidates()
+    one = candidates.start("one")
+    await asyncio.wait_for(one.gained.wait(), 5)
+    other = candidates.start("other")
+    for _ in range(20):
+        await asyncio.sleep(0.05)
+        assert (one.is_leader, other.is_leader) == (True, False)
+    with pytest.raises(errors.NotLeading, match="one:1"):
+        other.check_is_leader()
+    await candidates.kill("one")
+    await asyncio.wait_for(other.gained.wait(), 5)
+    assert other.is_leader
+    assert not one.is_leader
+    # The one before comes back, and waits.
+    again = candidates.start("one")
+    await asyncio.sleep(0.3)
+    assert (again.is_leader, other.is_leader) == (False, True)
+    await other.release()
+    await candidates.kill("other")
+    await asyncio.wait_for(again.gained.wait(), 5)
+    await candidates.kill("one")
+
+
+def test_not_leading_error_has_no_address_without_known_leader() -> None:
+    refusal = Leadership(FakeCluster(), holder="one", address="one:1", clock_ms=lambda: 0).build_not_leading_error()
+    assert "leader_address" not in refusal.fields
+    assert "The leader is unknown." in str(refusal)
+
+
+@in_virtual_time
+async def test_restarted_leader_reacquires_lease_at_once() -> None:
+    candidates = Candidates()
+    await asyncio.wait_for(candidates.start("one").gained.wait(), 5)
+    await candidates.kill("one")
+    await asyncio.wait_for(candidates.start("one").gained.wait(), 0.4)
+    await candidates.kill("one")
+
+
+@in_virtual_time
+async def test_paused_coordinator_is_fenced() -> None:
+    candidates = Candidates()
+    notes = DocumentStore(candidates.cluster, NOTES)
+    one = candidates.start("one")
+    await asyncio.wait_for(one.gained.wait(), 5)
+    await notes.ensure_class()
+    created = await one.create_fenced_document(notes, "first")
+    assert created.value == "first"
+    await candidates.kill("one")
+    other = candidates.start("other")
+    # It believes to lead still, as one does whose clock stood still with it.
+    one._expires_ms = 1 << 60
+    one._entry = next(iter(await DocumentStore(candidates.cluster, LEASES).load_all()))
+    await asyncio.wait_for(other.gained.wait(), 5)
+    with pytest.raises(errors.NotLeading):
+        await one.create_fenced_document(notes, "late")
+    assert [entry.value for entry in await notes.load_all()] == ["first"]
+    assert not one.is_leader
+    await candidates.kill("other")
+
+
+@pytest.mark.parametrize("call", ["write", "write_answer", "scan"])
+@in_virtual_time
+async def test_lost_responses_do_not_change_leader(call: str) -> None:
+    candidates = Candidates()
+    one = candidates.start("one")
+    await asyncio.wait_for(one.gained.wait(), 5)
+    for _ in range(5):
+        candidates.cluster.fail[call] = [errors.OutcomeUnknown(detail="the answer was lost")]
+        await until(lambda: not candidates.cluster.fail[call] or call == "scan")
+        await asyncio.sleep(0.15)
+    candidates.cluster.fail.clear()
+    assert one.is_leader
+    [entry] = await DocumentStore(candidates.cluster, LEASES).load_all()
+    assert (entry.value.holder, entry.value.term) == ("one", 1)
+    await candidates.kill("one")
+
+
+@in_virtual_time
+async def test_fenced_write_is_applied_once_despite_lost_response() -> None:
+    candidates = Candidates()
+    notes = DocumentStore(candidates.cluster, NOTES)
+    one = candidates.start("one")
+    await asyncio.wait_for(one.gained.wait(), 5)
+    await notes.ensure_class()
+    candidates.cluster.fail["write_answer"] = [errors.OutcomeUnknown(detail="the answer was lost")]
+    assert (await one.create_fenced_document(notes, "first")).value == "first"
+    with pytest.raises(errors.DuplicateKey):
+        await one.create_fenced_document(notes, "first")
+    await asyncio.sleep(0.4)
+    assert one.is_leader
+    await candidates.kill("one")

@@ -1,0 +1,141 @@
+"""When a node asks the cluster to store its members, and that a removed node stays removed after a restart."""
+
+import asyncio
+
+import pytest
+
+from nodes.data_directory import NodeIdentity, read_identity, write_identity
+from nodes.membership import addresses
+from nodes.membership.addresses import AddressReconciler
+from nodes.state import ReplicatedState
+from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRemoved, NoLeader
+from quiesce.v1.peer_pb2 import Command
+from tests.unit.nodes.state.entries import adopt, change, entry, readdress
+
+MEMBERS = {1: "n:1", 2: "n:2", 3: "n:3"}
+
+
+class FakeNode:
+    """A state, and a consensus that applies at once what is proposed to it."""
+
+    def __init__(self, directory, *commands):
+        self.directory = directory
+        self.state = ReplicatedState(directory, 2)
+        self.index = 0
+        self.refusals = []
+        self.proposed = []
+        self.alternative_addresses = {}
+        self.apply(*commands)
+        if read_identity(directory) is None:
+            write_identity(directory, NodeIdentity(2, "x", MEMBERS, MEMBERS))
+
+    def apply(self, *commands):
+        for command in commands:
+            self.index += 1
+            [(_, outcome)] = self.state.apply([entry(self.index, command)])
+            assert not outcome.HasField("failure"), outcome
+
+    async def propose(self, *, timeout_s, **command):
+        self.proposed.append(next(iter(command)))
+        if self.refusals:
+            raise self.refusals.pop(0)
+        self.apply(Command(**command))
+
+    is_leader = True
+
+    def get_client_addresses(self):
+        return {}
+
+    def add_alternative_address(self, node_id, address):
+        self.alternative_addresses[node_id] = address
+
+    def create_reconciler(self, configured=MEMBERS):
+        return AddressReconciler(read_identity(self.directory), configured, self.directory, self.state)
+
+    def run(self, addresses, until):
+        async def main():
+            work = asyncio.ensure_future(addresses.run(self, self))
+            async with asyncio.timeout(10):
+                while not until():
+                    assert not work.done(), work.result()
+                    await asyncio.sleep(0.01)
+            work.cancel()
+
+        asyncio.run(main())
+
+    def get_replicated_addresses(self):
+        return {node.node_id: node.address for node in self.state.membership.nodes}
+
+
+@pytest.fixture(autouse=True)
+def soon(monkeypatch):
+    monkeypatch.setattr(addresses, "_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(addresses, "_REFUSAL_PAUSE_S", 0.01)
+
+
+def test_first_leader_replicates_initial_members(tmp_path):
+    node = FakeNode(tmp_path)
+    node.refusals = [NoLeader()]
+    node.run(node.create_reconciler(), lambda: node.state.membership is not None)
+    assert node.get_replicated_addresses() == MEMBERS
+    assert node.proposed == ["adopt_membership"] * 2
+
+
+def test_initial_members_are_replicated_with_configured_addresses(tmp_path):
+    node, moved = FakeNode(tmp_path), {**MEMBERS, 3: "m:3"}
+    node.run(node.create_reconciler(moved), lambda: read_identity(tmp_path).configured == moved)
+    assert node.get_replicated_addresses() == moved
+    with pytest.raises(InvalidConfiguration):
+        FakeNode(tmp_path / "other").create_reconciler({1: "n:1", 2: "n:2"})
+
+
+def test_new_addresses_are_used_and_replicated_once(tmp_path):
+    node = FakeNode(tmp_path, adopt(1, 2, 3))
+    moved = {**MEMBERS, 1: "m:1"}
+    first = node.create_reconciler(moved)
+    assert first.new_addresses == {1: "m:1"}
+    # It dies before the cluster has taken them in, and says so again.
+    again = node.create_reconciler(moved)
+    assert again.new_addresses == {1: "m:1"}
+    node.refusals = [MembershipChangeRefused(detail="not now"), NoLeader()]
+    node.run(again, lambda: read_identity(tmp_path).configured == moved)
+    assert node.get_replicated_addresses() == moved
+    assert again.new_addresses == {}
+    assert node.alternative_addresses == {1: "m:1"}
+    # Somebody changes it by hand; the configuration, which still says the same, does not change it back.
+    node.apply(readdress({1: "hand:1"}))
+    assert node.create_reconciler(moved).new_addresses == {}
+
+
+def test_unchanged_config_changes_nothing(tmp_path):
+    node = FakeNode(tmp_path, adopt(1, 2, 3), readdress({1: "m:1"}), change(remove=3))
+    found = node.create_reconciler()
+    assert found.new_addresses == {}
+    looks = iter(range(20))
+    node.run(found, lambda: next(looks) == 19)
+    assert node.proposed == []
+
+
+def test_choice_of_own_address(tmp_path):
+    node = FakeNode(tmp_path)
+    assert node.create_reconciler().choose_own_address("n:2") == "n:2"
+    node.apply(adopt(1, 2, 3), readdress({2: "hand:2"}))
+    # A configuration that was not brought up to date is no news; one that is goes before.
+    assert node.create_reconciler().choose_own_address("n:2") == "hand:2"
+    assert node.create_reconciler({**MEMBERS, 2: "m:2"}).choose_own_address("m:2") == "m:2"
+    # One that joined has no other word for where it is.
+    assert node.create_reconciler({}).choose_own_address("moved:2") == "moved:2"
+
+
+def test_removal_is_persisted(tmp_path):
+    node = FakeNode(tmp_path, adopt(1, 2, 3))
+    error = node.create_reconciler().record_removal()
+    assert isinstance(error, NodeRemoved)
+    assert read_identity(tmp_path).removed
+
+
+def test_removed_node_participates_after_crash_before_confirmation(tmp_path):
+    node = FakeNode(tmp_path, adopt(1, 2, 3), change(remove=2))
+    # Of a pair the other half cannot be elected without it; it ends when it was refused (consensus.departure).
+    assert node.create_reconciler().new_addresses == {}
+    assert not read_identity(tmp_path).removed

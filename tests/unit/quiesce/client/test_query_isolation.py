@@ -1,0 +1,113 @@
+"""A query reads one state, although another client moves an amount between two accounts before each of its reads.
+
+The client and the service for records are real. Only the log is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce.client import AsyncClient
+from quiesce.rpc import open_server
+from quiesce.v1 import node_pb2_grpc, record_pb2_grpc
+from quiesce.v1.database_pb2 import IndexField
+from tests.unit.nodes.service.records_node import FakeRecordsNode
+from tests.unit.nodes.state.entries import (
+    Replica,
+    alter,
+    body,
+    create,
+    new_class,
+    new_database,
+    new_index,
+    update,
+    write,
+)
+from tests.unit.quiesce.client.fake_node import FakeCluster, FakeNode, NodeService
+
+TOTAL = 1_000
+
+
+class Bank:
+    """Two accounts that link to each other, and the service that reads them."""
+
+    def __init__(self, replica: Replica, threads: ThreadPoolExecutor) -> None:
+        self._replica = replica
+        self._amount = 0
+        replica.apply_ok(new_database(), alter(new_class("Account")))
+        branch = IndexField(name="branch", key_type="STRING")
+        replica.apply_ok(alter(new_index("Account", "branch", kind="NOTUNIQUE", fields=[branch])))
+        replica.apply_ok(write(create("Account"), create("Account")))
+        self.transfer()
+        self.service = FakeRecordsNode(replica, threads).service
+
+    def transfer(self) -> None:
+        """Change both amounts, and both keys of the index. The sum stays the same."""
+        self._amount += 7
+        amounts = self._amount, TOTAL - self._amount
+        self._replica.apply_ok(
+            write(*(update(6, place, self._account(amount, f"#6:{1 - place}")) for place, amount in enumerate(amounts)))
+        )
+
+    def _account(self, amount: int, other: str) -> bytes:
+        branch = f"{self._amount % 2}{other}"
+        return body("Account", amount=amount, other=other, branch=branch, **{"@fieldTypes": "other=x"})
+
+
+class BetweenReads(record_pb2_grpc.RecordsServicer):
+    """Transfers an amount before each read."""
+
+    def __init__(self, bank: Bank) -> None:
+        for name in ("OpenView", "Scan", "ScanIndex", "Get", "Lookup"):
+            setattr(self, name, self._after_transfer(bank, getattr(bank.service, name)))
+
+    @staticmethod
+    def _after_transfer(bank: Bank, method: Any) -> Any:
+        async def handler(request: Any, context: Any) -> Any:
+            bank.transfer()
+            return await method(request, context)
+
+        return handler
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    cluster = FakeCluster()
+    cluster.cluster_id = "x"
+    node = FakeNode(cluster, 1)
+    cluster.nodes.append(node)
+    server = open_server("127.0.0.1:0")
+    with ThreadPoolExecutor(4) as threads:
+        services = server.create_admission_control(
+            max_calls=100, refusal=RuntimeError, packed={"/quiesce.v1.Records/Scan"}
+        ).as_server
+        record_pb2_grpc.add_RecordsServicer_to_server(BetweenReads(Bank(Replica(tmp_path), threads)), services)
+        node_pb2_grpc.add_NodeServicer_to_server(NodeService(node), server.grpc)
+        node.address = f"127.0.0.1:{await server.start([])}"
+        async with AsyncClient(node.address) as client:
+            yield client
+        await server.stop(0)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT sum(amount) AS total FROM Account",
+        "SELECT amount + other.amount AS total FROM Account",
+        "SELECT amount + other.other.other.amount AS total FROM [#6:0, #6:1]",
+        "SELECT amount + other.amount AS total FROM Account WHERE branch IN ['0#6:1', '0#6:0', '1#6:1', '1#6:0']",
+        "SELECT sum(rid.amount) AS total FROM index:Account.branch",
+        "SELECT sum(mine) + sum(others) AS total FROM (SELECT amount AS mine, other.amount AS others FROM #6:0)",
+        "SELECT amount + (SELECT amount FROM #6:1)[0] AS total FROM #6:0",
+        "SELECT sum(amount) AS total FROM Account WHERE other IN (SELECT FROM Account WHERE amount > -1000000)",
+    ],
+)
+async def test_all_reads_of_a_query_see_one_state(client: AsyncClient, statement: str) -> None:
+    totals = [row["total"] async for row in client.query("people", statement)]
+    assert totals
+    assert set(totals) == {TOTAL}

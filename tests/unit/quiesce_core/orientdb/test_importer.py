@@ -1,0 +1,545 @@
+"""quiesce_core.orientdb.importer: all of a file or nothing, against a cluster in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import gzip
+import os
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from quiesce.errors import (
+    DatabaseExists,
+    DatabaseNotEmpty,
+    DuplicateKeyInExport,
+    FileUnusable,
+    ImportIncomplete,
+    ImportLeftBehind,
+    InvalidDatabaseName,
+    InvalidRequest,
+    MalformedExport,
+    NoLeader,
+    QuiesceError,
+    RecordTooLarge,
+    TruncatedExport,
+    UnfinishedImport,
+    UnknownDatabase,
+)
+from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
+from quiesce.v1.record_pb2 import RecordKind
+from quiesce_core.orientdb import (
+    ExportSurvey,
+    ImportOptions,
+    ImportProgress,
+    OnError,
+    import_database,
+    import_plan,
+    importer,
+)
+from tests.comparison import compare_with_database
+from tests.unit.quiesce_core.orientdb.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
+from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
+
+
+@pytest.fixture
+def cluster() -> ClusterInMemory:
+    return ClusterInMemory()
+
+
+async def test_ids_versions_and_bodies_are_kept(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write_export(
+        tmp_path / "x.json", build_record_json(14, 5, code="x", next="#15:100"), build_record_json(15, 100, code="y")
+    )
+    report = await import_database(cluster, path, "x")
+    stored = cluster.databases["x"]
+    assert stored.definition.state == ONLINE
+    assert {rid: (one.version, one.body) for rid, one in stored.records.items()} == {
+        (14, 5): (3, b'{"@class":"A","code":"x","next":"#15:100","@fieldTypes":"next=x"}'),
+        (15, 100): (3, b'{"@class":"A","code":"y"}'),
+    }
+    assert (report.records, report.engine_records, report.clusters) == (2, 1, {"a": 1, "b": 1})
+    assert (report.classes, report.indexes, report.links, report.dangling) == (2, 1, 1, 0)
+
+
+async def test_dangling_links_are_kept_and_listed(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write_export(
+        tmp_path / "x.json",
+        build_record_json(14, 0, code="#15:77", next="#15:78"),
+        build_record_json(
+            14, 1, text="#15:79", more=["#15:80", "#14:0"], map={"k": "#15:81"}, **{"@fieldTypes": "more=z"}
+        ),
+        build_record_json(14, 2, inside={"@type": "d", "@version": 0, "far": "#0:1", "@fieldTypes": "far=x"}),
+    )
+    report = await import_database(cluster, path, "x")
+    # Texts that look like record ids, in a STRING and in a field without type, are no links.
+    assert [str(one) for one in report.dangling_listed] == [
+        "#14:0 next -> #15:78",
+        "#14:1 more[0] -> #15:80",
+        "#14:1 map.k -> #15:81",
+        "#14:2 inside.far -> #0:1",
+    ]
+    assert report.dangling == 4
+    assert b'"#15:78"' in cluster.databases["x"].records[14, 0].body
+
+
+@pytest.mark.parametrize("packed", [False, True])
+async def test_truncated_file_leaves_no_database(cluster: ClusterInMemory, tmp_path: Path, *, packed: bool) -> None:
+    whole = write_export(
+        tmp_path / "x.json", build_record_json(14, 0, code="x"), build_record_json(14, 1, code="y")
+    ).read_bytes()
+    data = gzip.compress(whole) if packed else whole
+    path = tmp_path / "cut"
+    for end in range(len(data)):
+        path.write_bytes(data[:end])
+        with pytest.raises((TruncatedExport, MalformedExport)):
+            await import_database(cluster, path, "x")
+    assert cluster.calls == []
+    path.write_bytes(data)
+    assert (await import_database(cluster, path, "x")).records == 2
+
+
+async def test_invalid_name_is_rejected_before_file_is_read(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    with pytest.raises(InvalidDatabaseName):
+        await import_database(cluster, tmp_path / "no such file", "a b")
+    await cluster.create_database("x")
+    with pytest.raises(DatabaseExists):
+        await import_database(cluster, tmp_path / "no such file", "x", ImportOptions(discard_unfinished=True))
+    assert cluster.calls == ["create"]
+
+
+async def test_unfinished_import_is_discarded_on_request(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
+    await cluster.create_database("x", importing=True)
+    with pytest.raises(UnfinishedImport, match="--discard-unfinished"):
+        await import_database(cluster, path, "x")
+    assert (await import_database(cluster, path, "x", ImportOptions(discard_unfinished=True))).records == 1
+
+
+async def test_a_duplicate_key_is_reported_with_both_records(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    records = [build_record_json(14, n, code=f"k{n % 1750}") for n in range(2000)]
+    with pytest.raises(DuplicateKeyInExport) as caught:
+        await import_database(cluster, write_export(tmp_path / "x.json", *records), "x")
+    assert caught.value.fields["index"] == "A.code"
+    # Batches are in flight together, so any of the 250 may be the first.
+    first, second = sorted(int(caught.value.fields[name].removeprefix("#14:")) for name in ("rid", "other"))
+    assert second - first == 1750
+    assert caught.value.fields["key"] == f'"k{first}"'
+    assert cluster.databases == {}
+
+
+async def test_a_failed_write_leaves_nothing(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    cluster.fail_write = (3, NoLeader())
+    path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(5000)))
+    with pytest.raises(NoLeader):
+        await import_database(cluster, path, "x")
+    assert cluster.databases == {}
+    assert cluster.in_flight == 0
+
+
+async def test_cancelling_leaves_nothing(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    class Stop(ImportProgress):
+        def on_records_written(self, records: int, total: int) -> None:
+            task.cancel()
+
+    path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(5000)))
+    task = asyncio.create_task(import_database(cluster, path, "x", progress=Stop()))
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert cluster.databases == {}
+
+
+@pytest.mark.parametrize("published", [False, True])
+async def test_discarded_import_does_not_drop_successors_database(
+    cluster: ClusterInMemory, tmp_path: Path, *, published: bool
+) -> None:
+    class Overtaken(ImportProgress):
+        """Another import replaces the database of this one before it is published."""
+
+        def on_cluster_done(self, name: str, records: int) -> None:
+            del cluster.databases["x"]
+            again = Database(name="x", id=2, state=ONLINE if published else IMPORTING)
+            cluster.databases["x"] = StoredDatabase(again)
+
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
+    with pytest.raises(ImportIncomplete):
+        await import_database(cluster, path, "x", progress=Overtaken())
+    assert cluster.databases["x"].definition.id == 2
+
+
+async def test_import_reports_that_its_database_was_dropped(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    class Dropped(ImportProgress):
+        def on_cluster_done(self, name: str, records: int) -> None:
+            del cluster.databases["x"]
+
+    with pytest.raises(UnknownDatabase):
+        await import_database(
+            cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", progress=Dropped()
+        )
+
+
+async def test_failed_cleanup_is_reported(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    cluster.fail_write, cluster.fail_drop = (1, NoLeader()), NoLeader()
+    with pytest.raises(ImportLeftBehind, match="--discard-unfinished"):
+        await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
+    assert cluster.databases["x"].definition.state == IMPORTING
+
+
+async def test_lost_record_is_detected(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    cluster.swallow = {(14, 1)}
+    with pytest.raises(ImportIncomplete, match="has 1 records after the import, not 2"):
+        await import_database(
+            cluster, write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1)), "x"
+        )
+    assert cluster.databases == {}
+
+
+async def test_lost_publish_response_is_not_a_failure(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    cluster.lose_answer_of_publish = NoLeader()
+    await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
+    assert cluster.databases["x"].definition.state == ONLINE
+
+
+async def test_batches_are_bounded(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = write_export(
+        tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(1000))
+    )
+    await import_database(cluster, path, "x")
+    assert cluster.largest_write <= importer.BATCH_BYTES
+    assert 1 < cluster.most_in_flight <= importer.BATCHES_IN_FLIGHT
+
+
+async def test_oversized_record_is_rejected(
+    cluster: ClusterInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(importer, "RECORD_BYTES", 100)
+    with pytest.raises(RecordTooLarge):
+        await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x")
+    assert cluster.databases == {}
+
+
+async def test_oversized_preserved_section_is_rejected(
+    cluster: ClusterInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_plan, "MAX_PRESERVED_BYTES", 100)
+    path = write_export(tmp_path / "x.json", sections=(CLUSTERS, '"other":"' + "x" * 100 + '"'))
+    with pytest.raises(FileUnusable, match="section:other"):
+        await import_database(cluster, path, "x")
+    assert cluster.calls == []
+
+
+@pytest.mark.parametrize(
+    ("sections", "says"),
+    [
+        (('"clusters":[{"name":"a","id":40000}]',), "has the id 40000"),
+        (('"clusters":[{"name":"a","id":4},{"name":"a","id":5}]',), "same id or name"),
+        (('"clusters":{}',), "Expected `array`"),
+        (('"schema":{"classes":[{"name":"A","super-classes":["Z"]}]}',), "extends `Z`"),
+        (('"schema":{"classes":[{"name":"A","super-class":"A"}]}',), "extends itself"),
+        (('"schema":[]',), "object expected"),
+        (('"indexes":[{"name":"x"}]',), "missing required field `type`"),
+        (('"brokenRids":["x"]',), "no record id"),
+        (('"info":{"exporter-version":"x"}',), "exporter-version"),
+    ],
+)
+async def test_malformed_sections_are_rejected(
+    cluster: ClusterInMemory, tmp_path: Path, sections: tuple[str, ...], says: str
+) -> None:
+    with pytest.raises(MalformedExport, match=says):
+        await import_database(cluster, write_export(tmp_path / "x.json", sections=sections), "x")
+    assert cluster.calls == []
+
+
+async def test_duplicate_rid_is_rejected(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    for records in (
+        [build_record_json(14, 0), build_record_json(14, 0)],
+        [build_record_json(14, 0), build_record_json(14, 1), build_record_json(15, 0), build_record_json(14, 1)],
+    ):
+        with pytest.raises(MalformedExport, match=r"record #14:. is there twice"):
+            await import_database(cluster, write_export(tmp_path / "x.json", *records), "x")
+
+
+async def test_file_with_only_records_is_imported(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    report = await import_database(
+        cluster, write_export(tmp_path / "x.json", build_record_json(14, 3), sections=()), "x"
+    )
+    assert [(one.id, one.name) for one in cluster.databases["x"].definition.clusters] == [
+        (0, "cluster_0"),
+        (14, "cluster_14"),
+    ]
+    assert report.clusters == {"cluster_14": 1}
+
+
+async def test_sections_may_follow_the_records(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    path = tmp_path / "x.json"
+    path.write_text("{" + ",".join(['"records":[' + build_record_json(15, 0) + "]", INDEXES, SCHEMA, CLUSTERS]) + "}")
+    await import_database(cluster, path, "x")
+    assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
+
+
+class RecordingProgress(ImportProgress):
+    def __init__(self) -> None:
+        self.done: list[tuple[str, int]] = []
+        self.parts: list[float] = []
+        self.counts: list[tuple[int, int]] = []
+
+    def on_survey_progress(self, fraction: float) -> None:
+        self.parts.append(fraction)
+
+    def on_survey_done(self, survey: ExportSurvey) -> None:
+        self.total = survey.records
+
+    def on_records_written(self, records: int, total: int) -> None:
+        self.counts.append((records, total))
+
+    def on_cluster_done(self, name: str, records: int) -> None:
+        self.done.append((name, records))
+
+
+async def test_world_export_is_imported(cluster: ClusterInMemory, shared: Path) -> None:
+    lines = RecordingProgress()
+    path = shared / "orientdb-exports" / "world-3.2.34.json.gz"
+    report = await import_database(cluster, path, "world", progress=lines)
+    assert (report.records, report.engine_records, report.classes, report.indexes) == (79_505, 3, 18, 11)
+    assert ("city", 17_003) in lines.done
+    assert sum(count for _, count in lines.done) == lines.total == 79_505
+    assert lines.counts[-1] == (79_505, 79_505)
+    assert lines.parts[-1] == 1
+    assert report.dangling == 0
+    assert report.unmaintained_indexes == []
+    database = cluster.databases["world"].definition
+    city = next(one for one in database.classes if one.name == "City")
+    assert city == ClassDefinition(
+        name="City",
+        super_classes=["Place"],
+        cluster_ids=[18, 19],
+        default_cluster_id=18,
+        cluster_selection="round-robin",
+        properties=[
+            PropertyDefinition(name="alternatenames", type="EMBEDDEDLIST", linked_type="STRING", collate="default"),
+            PropertyDefinition(name="at", type="EMBEDDED", linked_class="Coordinates", collate="default"),
+            PropertyDefinition(name="country", type="LINK", linked_class="Country", collate="default"),
+            PropertyDefinition(name="geonameid", type="INTEGER", collate="default"),
+            PropertyDefinition(name="population", type="LONG", collate="default"),
+        ],
+    )
+    index = next(one for one in database.indexes if one.name == "City.country_name")
+    assert index.maintained
+    assert [(one.name, one.key_type, one.by, one.nulls_ignored) for one in index.fields] == [
+        ("country", "LINK", IndexField.BY_VALUE, True),
+        ("name", "STRING", IndexField.BY_VALUE, True),
+    ]
+    assert not await compare_with_database(path, cluster, "world")
+
+
+async def test_arcadedb_has_no_wrong_edge(cluster: ClusterInMemory, shared: Path) -> None:
+    """OrientDB's own importer moves 7,606 of these edges; names at both ends, as the file has them, decide."""
+    path = shared / "orientdb-exports" / "arcadedb-small-3.1.13.json.gz"
+    report = await import_database(cluster, path, "arcade")
+    assert (report.records, report.dangling) == (10_510, 0)
+    assert report.clusters["friend"] + report.clusters["friend_1"] + report.clusters["friend_2"] == 10_000
+
+    text = gzip.decompress(path.read_bytes()).decode().replace(",,", ",")
+    in_file = {one["@rid"]: one for one in msgspec.json.decode(text)["records"]}
+    stored = {
+        f"#{one.cluster}:{one.position}": msgspec.json.decode(one.body)
+        for one in cluster.databases["arcade"].records.values()
+        if one.kind == RecordKind.RECORD_KIND_DOCUMENT
+    }
+    friends = {rid: one for rid, one in stored.items() if one.get("@class") == "Friend"}
+    assert len(friends) == 10_000
+    wrong = [
+        rid
+        for rid, edge in friends.items()
+        for end in ("out", "in")
+        if stored[edge[end]]["id"] != in_file[in_file[rid][end]]["id"] or rid not in stored[edge[end]][f"{end}_Friend"]
+    ]
+    assert wrong == []
+    by_id = {one["id"]: rid for rid, one in friends.items()}
+    assert all(in_file[by_id[one["id"]]]["out"] == one["out"] for one in friends.values())
+
+
+async def test_every_sample_file_is_imported_completely(cluster: ClusterInMemory, shared: Path) -> None:
+    folder = shared / "orientdb-exports"
+    for path in [*folder.glob("o*.json*"), *folder.glob("*/*.json*")]:
+        name = path.name.replace(".", "_")
+        report = await import_database(cluster, path, name)
+        assert not await compare_with_database(path, cluster, name)
+        database: Database = cluster.databases[name].definition
+        assert {one.name for one in database.indexes if not one.maintained} == set(report.unmaintained_indexes)
+
+
+async def test_links_of_every_kind_are_preserved(cluster: ClusterInMemory, shared: Path) -> None:
+    """The three records with which OrientDB's importer shows that it moves links of every kind."""
+    path = shared / "orientdb-exports" / "templates" / "link-swap-all-kinds.json"
+    report = await import_database(cluster, path, "x")
+    assert report.dangling == 0
+    assert not await compare_with_database(path, cluster, "x")
+
+
+REPLACE = ImportOptions(replace_empty=True)
+
+
+def add_empty_database_with_class(cluster: ClusterInMemory) -> Database:
+    """Add a database `x` with a class, but without records."""
+    definition = cluster.add("x", [], []).definition
+    definition.classes.append(ClassDefinition(name="Mine"))
+    return definition
+
+
+async def test_an_empty_database_is_replaced_when_the_import_is_complete(
+    cluster: ClusterInMemory, tmp_path: Path
+) -> None:
+    before = add_empty_database_with_class(cluster)
+
+    class Seen(ImportProgress):
+        def on_records_written(self, records: int, total: int) -> None:
+            assert cluster.databases["x"].definition is before
+
+    # The remains of an interrupted import do not stop this one.
+    await cluster.create_database("x$import", importing=True)
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0))
+    report = await import_database(cluster, path, "x", REPLACE, progress=Seen())
+    assert (report.database, list(cluster.databases)) == ("x", ["x"])
+    assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
+    with pytest.raises(DatabaseNotEmpty):
+        await import_database(cluster, path, "x", REPLACE)
+    assert len(cluster.databases["x"].records) == 1
+
+
+@pytest.mark.parametrize("step", ["file", "schema", "write", "publish"])
+async def test_a_failed_import_leaves_the_empty_database(cluster: ClusterInMemory, tmp_path: Path, step: str) -> None:
+    before = add_empty_database_with_class(cluster)
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0))
+    if step == "file":
+        path.write_text("nothing")
+    elif step == "schema":
+        cluster.fail_alter = (1, NoLeader())
+    elif step == "write":
+        cluster.fail_write = (1, NoLeader())
+    else:
+        cluster.fail_publish = NoLeader()
+    with pytest.raises((NoLeader, MalformedExport)):
+        await import_database(cluster, path, "x", REPLACE)
+    assert list(cluster.databases) == ["x"]
+    assert cluster.databases["x"].definition is before
+
+
+async def test_lost_replace_response_is_not_a_failure(cluster: ClusterInMemory, tmp_path: Path) -> None:
+    add_empty_database_with_class(cluster)
+    cluster.lose_answer_of_publish = NoLeader()
+    await import_database(cluster, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x", REPLACE)
+    assert (list(cluster.databases), len(cluster.databases["x"].records)) == (["x"], 1)
+
+
+DAMAGES = int(os.environ.get("IMPORT_DAMAGES", "400"))
+WAYS = {
+    "new": ImportOptions(),
+    "renumbered": ImportOptions(preserve_rids=False, preserve_cluster_ids=False, delete_rid_mapping=False),
+    "skipping": ImportOptions(on_error=OnError.SKIP),
+    "merge": ImportOptions(merge=True),
+    "merge, skipping": ImportOptions(merge=True, on_error=OnError.SKIP, preserve_rids=False),
+}
+
+
+def small(tmp_path: Path) -> bytes:
+    inside = {"@type": "d", "@version": 0, "when": "2014-05-13 16:53:20", "@fieldTypes": "when=t"}
+    return write_export(
+        tmp_path / "small.json",
+        build_record_json(14, 0, code="x", next="#15:1", inside=inside),
+        build_record_json(14, 5, code="y", list=["#14:0", None], **{"@fieldTypes": "list=z"}),
+        '{"@type":"b","@rid":"#15:0","@version":1,"value":"AQID"}',
+        build_record_json(15, 1, code="z", map={"k": "#14:0"}),
+    ).read_bytes()
+
+
+def corrupt_randomly(data: bytes, chance: random.Random) -> bytes:
+    at = chance.randrange(len(data))
+    match chance.randrange(5):
+        case 0:
+            return data[:at] + bytes([chance.randrange(256)]) + data[at + 1 :]
+        case 1:
+            return data[:at] + data[at + chance.randrange(1, 9) :]
+        case 2:
+            return data[:at] + data[at : at + chance.randrange(1, 60)] + data[at:]
+        case 3:
+            return data[:at] + chance.choice([b'"', b"}", b"]", b"{", b",", b"#14:0", b"\\", b"9" * 20]) + data[at:]
+        case _:
+            other = chance.randrange(len(data))
+            size = chance.randrange(1, 30)
+            return data[:at] + data[other : other + size] + data[at + size :]
+
+
+def generate_corruptions(data: bytes) -> Iterator[tuple[int, bytes]]:
+    first = random.randrange(2**32)
+    for seed in range(first, first + DAMAGES):
+        yield seed, corrupt_randomly(data, random.Random(seed))
+
+
+def capture_state(cluster: ClusterInMemory) -> dict[str, tuple[bytes, list[tuple[tuple[int, int], bytes]]]]:
+    return {
+        name: (
+            stored.definition.SerializeToString(deterministic=True),
+            sorted((rid, one.SerializeToString()) for rid, one in stored.records.items()),
+        )
+        for name, stored in cluster.databases.items()
+    }
+
+
+async def target(tmp_path: Path) -> ClusterInMemory:
+    """Return a cluster with a database whose ids and names are those of the file."""
+    cluster = ClusterInMemory()
+    await import_database(cluster, write_export(tmp_path / "first.json", build_record_json(14, 0, code="one")), "there")
+    return cluster
+
+
+async def try_import_and_verify(cluster: ClusterInMemory, path: Path, options: ImportOptions) -> bool:
+    """Import; say whether it came in. What is there must be as it was, where it did not, or seen, where it did."""
+    name = "there" if options.merge else "x"
+    before = capture_state(cluster)
+    try:
+        report = await import_database(cluster, path, name, options)
+    except QuiesceError:
+        assert capture_state(cluster) == before
+        return False
+    stored = cluster.databases[name]
+    assert stored.definition.state == ONLINE
+    assert not any(one.importing for one in stored.definition.clusters)
+    assert dict(before["there"][1]).items() <= dict(capture_state(cluster)["there"][1]).items()
+    kept = len(before["there"][1]) if options.merge else 0
+    mapping = sum(b'"___exportImportRIDMap"' in one.body for one in stored.records.values())
+    assert len(stored.records) == report.records + kept + mapping
+    if options == ImportOptions():
+        # It refuses to compare a file whose records are not in the order of their ids any more.
+        with contextlib.suppress(InvalidRequest):
+            assert not await compare_with_database(path, cluster, name)
+    return True
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.timeout(600)
+async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: Path, way: str) -> None:
+    path, untouched = tmp_path / "x.json", await target(tmp_path)
+    came_in = 0
+    for seed, data in generate_corruptions(small(tmp_path)):
+        path.write_bytes(data)
+        try:
+            came_in += await try_import_and_verify(copy.deepcopy(untouched), path, WAYS[way])
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {data!r}") from error
+    # Both must have been seen, or nothing was shown.
+    assert 20 < came_in < DAMAGES - 20
+
+
+@pytest.mark.parametrize("way", ["skipping", "merge"])
+async def test_file_truncated_at_any_byte_is_rejected(tmp_path: Path, way: str) -> None:
+    data, path = small(tmp_path), tmp_path / "x.json"
+    cluster = await target(tmp_path)
+    for end in range(0, len(data), 3):
+        path.write_bytes(data[:end])
+        assert not await try_import_and_verify(cluster, path, WAYS[way])

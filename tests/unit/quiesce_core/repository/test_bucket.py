@@ -1,0 +1,219 @@
+"""Repositories in buckets, under the faults that object stores have."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.repository import ObjectStore, bucket, open_repository, storage, verify_snapshot
+from quiesce_core.repository.check import check_repository
+from quiesce_core.repository.garbage import WriterLease, collect_garbage
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.repository import open_store
+from tests.s3_proxy import Fault, Proxy, running_proxy
+from tests.s3_server import S3Server
+from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
+from tests.unit.quiesce_core.repository.conftest import Bodies, read_live_records, read_snapshot_records
+
+pytestmark = pytest.mark.xdist_group("s3")
+
+
+@pytest.fixture
+def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    monkeypatch.setattr(bucket, "_FIRST_PAUSE_S", 0.001)
+    pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
+    for requests in ("_RETRY", "_PACK_RETRY"):
+        monkeypatch.setattr(bucket, requests, {"max_retries": 3, "backoff": pauses})
+    with running_proxy(s3.endpoint) as running:
+        yield running
+
+
+@pytest.fixture
+def address(s3: S3Server, proxy: Proxy) -> str:
+    return s3.address(os.urandom(8).hex(), proxy.endpoint)
+
+
+@pytest.fixture
+def store(address: str) -> ObjectStore:
+    return open_store(parse_repository_address(address))
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.UPLOAD_CUT, Fault.CONFLICT, Fault.SLOW_DOWN],
+)
+def test_writer_recognises_own_object_after_fault(store: ObjectStore, proxy: Proxy, fault: Fault) -> None:
+    data = os.urandom(100_000)
+    proxy.inject(fault, fault)
+    assert store.put_if_absent("packs/a", data)
+    assert store.get("packs/a", len(data)) == data
+    proxy.inject(fault)
+    assert not store.put_if_absent("packs/a", b"of another writer")
+
+
+def test_an_interrupted_download_is_repeated(store: ObjectStore, proxy: Proxy) -> None:
+    data = os.urandom(100_000)
+    store.put_if_absent("packs/a", data)
+    proxy.inject(Fault.DOWNLOAD_CUT, Fault.SLOW_DOWN, Fault.ANSWER_LOST, method="GET")
+    assert store.get("packs/a", len(data)) == data
+
+
+@pytest.mark.parametrize(
+    ("fault", "error", "remedy"),
+    [
+        (Fault.FULL, RepositoryFull, "Free some space"),
+        (Fault.EXPIRED, RepositoryUnusable, "Renew them"),
+        (Fault.CLOCK, RepositoryUnusable, "clock of this machine"),
+    ],
+)
+def test_a_refusal_names_the_remedy(
+    store: ObjectStore, proxy: Proxy, fault: Fault, error: type[QuiesceError], remedy: str
+) -> None:
+    proxy.inject(*[fault] * 20)
+    with pytest.raises(error, match=remedy):
+        store.put_if_absent("packs/a", b"x")
+
+
+def test_a_missing_bucket_is_not_an_empty_repository(s3: S3Server) -> None:
+    address = s3.address("x").replace("s3://backups", "s3://no-such-bucket")
+    with pytest.raises(RepositoryUnusable, match="no such bucket"):
+        open_repository(address, create=True)
+    with pytest.raises(RepositoryUnusable, match="no such bucket"):
+        open_store(parse_repository_address(address)).get_size("packs/a")
+
+
+def test_unreachable_server_is_reported(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket, "_RETRY", {"max_retries": 0})
+    with pytest.raises(RepositoryUnusable, match=r"does not answer \(Connection refused\)"):
+        open_repository(s3.address("x", "http://127.0.0.1:1"))
+
+
+def test_wrong_credentials(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket._connect.cache_clear()
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    with pytest.raises(RepositoryUnusable, match="secret key is wrong") as caught:
+        open_repository(address)
+    assert "<?xml" not in caught.value.message()
+    bucket._connect.cache_clear()
+
+
+def test_credentials_are_read_from_aws_file(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket._connect.cache_clear()
+    key, secret = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    monkeypatch.setenv("AWS_PROFILE", "backups")
+    (tmp_path / "credentials").write_text(
+        f"[default]\naws_access_key_id = x\n[backups]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"
+    )
+    assert open_repository(address, create=True).list_snapshots() == []
+
+
+def test_a_server_that_overwrites_objects_is_refused(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = bucket.obstore.put
+    monkeypatch.setattr(
+        bucket.obstore, "put", lambda store, name, data, **options: real(store, name, data, use_multipart=False)
+    )
+    with pytest.raises(RepositoryUnusable, match="If-None-Match"):
+        open_repository(address, create=True)
+
+
+def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(address: str, proxy: Proxy) -> None:
+    store, repository, counts = build_sample_store(pages=2), open_repository(address, create=True), []
+    for number in range(14):
+        store.put(1, 3, 0, b"%d" % number)
+        proxy.requests.clear()
+        take_snapshot(store, repository, f"s{number:02}")
+        counts.append(len(proxy.requests))
+    assert counts[-1] <= counts[9]
+    assert len(repository.list_snapshots()) == 14
+    proxy.requests.clear()
+    assert len(repository.list_snapshots()) == 14
+    assert len(proxy.requests) == 1
+    verify_snapshot(repository, "s00")
+
+
+@pytest.mark.usefixtures("no_power_is_lost")
+def test_backups_restores_and_garbage_collection_survive_faults(address: str, proxy: Proxy, s3: S3Server) -> None:
+    """Each of them succeeds, or fails with a typed error and succeeds later. No snapshot is harmed."""
+    store, repository, now_ms = build_sample_store(pages=3), open_repository(address, create=True), clock_ms()
+    # What each snapshot must contain, and the successful ones that are not removed.
+    right: dict[str, Bodies] = {}
+    kept: list[str] = []
+    failures: list[QuiesceError] = []
+
+    def repeated(work: Callable[[], object]) -> None:
+        for _ in range(20):
+            try:
+                work()
+                return
+            except QuiesceError as error:
+                failures.append(error)
+        raise failures[-1]
+
+    def back_up() -> None:
+        # A backup that is repeated has a new id.
+        snapshot_id = f"s{len(right):03}"
+        right[snapshot_id] = read_live_records(store)
+        take_snapshot(store, repository, snapshot_id)
+        kept.append(snapshot_id)
+
+    proxy.disturb(0.25, seed=1)
+    for number in range(12):
+        store.put(1, 3, number, b'{"n":%d}' % number)
+        repeated(back_up)
+        now_ms += DAY_MS
+        if number % 3 == 2:
+            repeated(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
+            repeated(partial(collect_garbage, repository, now_ms))
+        repeated(lambda: read_snapshot_records(repository, kept[-1]))
+        if number == 6:
+            s3.kill()
+            with pytest.raises(RepositoryUnusable):
+                back_up()
+            s3.start()
+        if number == 9:
+            # Old snapshots can be deleted on a full server, and all others stay.
+            proxy.full = True
+            store.put(1, 3, 99, os.urandom(1_000))
+            while not any(isinstance(error, RepositoryFull) for error in failures):
+                with pytest.raises(QuiesceError) as caught:
+                    back_up()
+                failures.append(caught.value)
+            repeated(partial(remove_snapshot, repository, kept.pop(0), lambda _: None, now_ms=now_ms))
+            repeated(partial(collect_garbage, repository, now_ms))
+            repeated(lambda: read_snapshot_records(repository, kept[0]))
+            proxy.full = False
+    assert failures
+    proxy.disturb(0, seed=0)
+    for _ in range(3):
+        now_ms += 2 * DAY_MS
+        collect_garbage(repository, now_ms)
+    there = [manifest.snapshot_id for manifest in repository.list_snapshots()]
+    assert set(kept) <= set(there)
+    assert all(read_snapshot_records(repository, snapshot_id) == right[snapshot_id] for snapshot_id in there)
+    report = check_repository(repository, 1, now_ms)
+    assert (report.unused_bytes, report.damages) == (0, [])
+    # Nothing of the failed attempts is left for ever.
+    collect_garbage(repository, now_ms + 40 * DAY_MS)
+    left = (storage.WRITERS, storage.CLAIMS, storage.DELETE_INTENTS, storage.SWEEPS, storage.TOMBSTONES, storage.PINS)
+    assert [info.name for folder in left for info in repository.objects.list_objects(folder)] == []
+
+
+def test_node_deletes_only_its_own_markers(address: str, proxy: Proxy) -> None:
+    """So its identity needs no right to delete snapshots."""
+    repository = open_repository(address, create=True)
+    proxy.requests.clear()
+    repository.objects.check_writable()
+    take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
+    WriterLease(repository, "s2", clock_ms).release()
+    assert {path.split("/")[3] for method, path in proxy.requests if method == "DELETE"} == {"probe", storage.WRITERS}

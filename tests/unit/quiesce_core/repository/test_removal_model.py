@@ -1,0 +1,32 @@
+"""Whatever writers, removers, collectors and readers do at the same time, wherever they die or stand still: each
+snapshot that is there is whole, what is pinned or the last of its policy is there, and in the end no garbage is left.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+
+import pytest
+
+from tests.sampling import EXHAUSTIVE
+from tests.unit.quiesce_core.repository.stepped_world import World
+from tests.unit.quiesce_core.repository.test_removal import is_slow
+
+SEEDS = range(1_000 if EXHAUSTIVE else 20)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("no_power_is_lost")
+def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callable[[], str]) -> None:
+    for seed in SEEDS[:1] if is_slow(make_address) and not EXHAUSTIVE else SEEDS:
+        address = make_address()
+        try:
+            world = World(address, seed)
+            for _ in range(60):
+                world.happen()
+            world.end()
+        except BaseException as error:
+            error.add_note(f"seed {seed}")
+            raise
+        shutil.rmtree(address, ignore_errors=True)

@@ -1,0 +1,290 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quiesce.errors import (
+    DamagedObject,
+    LeaseLost,
+    QuiesceError,
+    RepositoryMissing,
+    RepositoryUnusable,
+    SeveralClusters,
+    SnapshotExists,
+    UnknownSnapshot,
+)
+from quiesce_core.repository import Repository, SegmentReader, VerifyProgress, open_repository, verify_snapshot
+from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
+from quiesce_core.snapshot import MalformedObject, compute_digest
+from quiesce_core.snapshot.containers import seal_json, unseal_json_as
+from tests.unit.nodes.worker.snapshots import build_sample_store, check_byte_flips, take_snapshot
+from tests.unit.quiesce_core.repository.conftest import list_object_names, overwrite_object
+
+
+def test_a_repository_is_created_once(new_address: str) -> None:
+    with pytest.raises(RepositoryMissing, match="no repository"):
+        open_repository(new_address)
+    created = open_repository(new_address, create=True)
+    again = open_repository(new_address, create=True)
+    assert again.id == created.id == open_repository(new_address).id
+    assert again.list_snapshots() == []
+    again.objects.check_writable()
+
+
+def test_a_missing_repository_leaves_no_directory(tmp_path: Path) -> None:
+    with pytest.raises(RepositoryMissing):
+        open_repository(tmp_path / "nothing")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_non_empty_directory_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "thesis.odt").write_text("x")
+    with pytest.raises(RepositoryUnusable, match="holds other files"):
+        open_repository(tmp_path, create=True)
+    assert [path.name for path in tmp_path.iterdir()] == ["thesis.odt"]
+
+
+def test_new_file_system_counts_as_empty(tmp_path: Path) -> None:
+    (tmp_path / "lost+found").mkdir()
+    assert open_repository(tmp_path, create=True).list_snapshots() == []
+
+
+@pytest.mark.parametrize("document", [{"format": "quiesce-repository", "version": 2}, {"format": "x", "version": 1}])
+def test_unknown_format_is_refused(tmp_path: Path, document: dict[str, object]) -> None:
+    (tmp_path / "format.json").write_bytes(seal_json(document))
+    with pytest.raises(RepositoryUnusable, match="this software knows"):
+        open_repository(tmp_path, create=True)
+
+
+def test_a_manifest_is_published_once(address: str) -> None:
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
+    manifest, _ = take_snapshot(store, repository, "s1", publish=False)
+    assert repository.list_snapshots() == []
+    repository.publish_manifest(manifest)
+    repository.publish_manifest(manifest)
+    with pytest.raises(SnapshotExists):
+        repository.publish_manifest(msgspec.structs.replace(manifest, node_id=3))
+    assert repository.read_manifest("s1") == manifest
+
+
+def test_a_snapshot_is_published_or_withdrawn_and_never_both(address: str) -> None:
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
+    late, _ = take_snapshot(store, repository, "s1", publish=False)
+    assert repository.withdraw_snapshot("s1", "another went on")
+    assert repository.withdraw_snapshot("s1", "said twice")
+    with pytest.raises(LeaseLost):
+        repository.publish_manifest(late)
+    with pytest.raises(UnknownSnapshot):
+        repository.read_manifest("s1")
+    assert repository.list_snapshots() == []
+    other, _ = take_snapshot(store, repository, "s2", publish=False)
+    repository.publish_manifest(other)
+    assert not repository.withdraw_snapshot("s2", "too late")
+    assert repository.list_snapshots() == [other]
+
+
+def test_finding_snapshots(address: str) -> None:
+    store = build_sample_store(pages=1)
+    first, _ = take_snapshot(store, open_repository(address, create=True), "zzz")
+    store.put(1, 3, 0, b"new")
+    second, _ = take_snapshot(store, open_repository(address, create=True), "aaa")
+    repository = open_repository(address)
+    assert repository.list_snapshots() == [first, second]
+    assert repository.find_snapshot("zzz") == first
+    assert repository.find_snapshot("latest") == second
+    for unknown in ("bbb", "../zzz", "", "snapshots/zzz"):
+        with pytest.raises(UnknownSnapshot):
+            repository.find_snapshot(unknown)
+
+
+def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> None:
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
+    take_snapshot(store, repository, "old", cluster_id="abc1")
+    store.put(1, 3, 0, b"new")
+    newest, _ = take_snapshot(store, repository, "new", cluster_id="abc1")
+    store.put(1, 3, 0, b"newer")
+    take_snapshot(store, repository, "partial", cluster_id="abc1", databases=("world",))
+    assert repository.find_snapshot("latest") == newest
+    # The clock of its node was late; its log position says that it is newer.
+    store.put(1, 3, 0, b"newest")
+    late, _ = take_snapshot(store, repository, "late", cluster_id="abc1", publish=False)
+    late = msgspec.structs.replace(late, started_ms=1)
+    repository.publish_manifest(late)
+    assert repository.find_snapshot("latest") == late
+    other, _ = take_snapshot(store, repository, "other", cluster_id="abc2")
+    with pytest.raises(SeveralClusters, match=r"--cluster-id abc1 .*, or --cluster-id abc2 .* snapshot other\)"):
+        repository.find_snapshot("latest")
+    with pytest.raises(SeveralClusters):
+        repository.find_snapshot("latest", "abc")
+    assert repository.find_snapshot("latest", "abc1") == late
+    assert repository.find_snapshot("latest", "abc2") == repository.find_snapshot("other") == other
+    for snapshot_id, cluster_id in (("latest", "x"), ("other", "abc1")):
+        with pytest.raises(UnknownSnapshot, match="of cluster"):
+            repository.find_snapshot(snapshot_id, cluster_id)
+
+
+def test_a_snapshot_of_one_database_is_never_the_latest(address: str) -> None:
+    take_snapshot(build_sample_store(pages=1), open_repository(address, create=True), "partial", databases=("world",))
+    with pytest.raises(UnknownSnapshot, match="of all databases"):
+        open_repository(address).find_snapshot("latest")
+
+
+def test_latest_fails_without_snapshots(address: str) -> None:
+    with pytest.raises(UnknownSnapshot):
+        open_repository(address, create=True).find_snapshot("latest")
+
+
+def test_damaged_manifest_does_not_hide_others(address: str) -> None:
+    store, repository = build_sample_store(pages=1), open_repository(address, create=True)
+    first, _ = take_snapshot(store, repository, "s1")
+    take_snapshot(store, repository, "s2")
+    name = "snapshots/s2.manifest"
+    overwrite_object(repository, name, repository.objects.get(name)[:-2])
+    with pytest.raises(DamagedObject, match=r"snapshots/s2\.manifest"):
+        repository.list_snapshots()
+    damages: list[DamagedObject] = []
+    assert repository.list_snapshots(damages.append) == [first]
+    assert [damage.fields["object"] for damage in damages] == [name]
+
+
+def test_a_manifest_with_the_name_of_another_is_refused(address: str) -> None:
+    repository = open_repository(address, create=True)
+    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    repository.objects.put_if_absent("snapshots/s2.manifest", repository.objects.get("snapshots/s1.manifest"))
+    with pytest.raises(DamagedObject, match="it is the manifest of snapshot s1"):
+        repository.read_manifest("s2")
+
+
+def test_verify_reads_everything_and_reports_progress(address: str) -> None:
+    store = build_sample_store()
+    manifest, _ = take_snapshot(store, open_repository(address, create=True), "s1")
+    steps: list[VerifyProgress] = []
+    report = verify_snapshot(open_repository(address), "latest", steps.append)
+    assert report.manifest == manifest
+    assert report.records == len(store.records) == 320
+    assert report.segments == 2 * (1 + 2 * 4)
+    assert report.bytes_read >= sum(pack.size for pack in manifest.packs)
+    assert [step.pages_done for step in steps] == list(range(1, steps[-1].pages_total + 1))
+
+
+def verified(root: Path) -> None:
+    verify_snapshot(open_repository(root), "s1")
+
+
+def test_any_changed_byte_is_detected_and_object_named(tmp_path: Path) -> None:
+    take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
+    assert check_byte_flips(tmp_path, verified) > 2000
+
+
+def test_error_names_missing_or_truncated_object(address: str) -> None:
+    repository = open_repository(address, create=True)
+    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    for name in list_object_names(repository):
+        data = repository.objects.get(name, 1 << 20)
+        for wrong in (data[:-1], b"", data + b"x", None):
+            overwrite_object(repository, name, wrong)
+            with pytest.raises(QuiesceError) as caught:
+                verify_snapshot(repository, "s1")
+            named = caught.value.fields.get("object") or caught.value.fields["snapshot_id"]
+            assert named in repository.objects.to_stored_name(name)
+            overwrite_object(repository, name, data)
+    verify_snapshot(repository, "s1")
+
+
+def test_table_with_wrong_content_id_is_refused(address: str) -> None:
+    repository = open_repository(address, create=True)
+    manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
+    for field, value in (("content_id", "00" * 32), ("packs", []), ("databases", manifest.databases[:1])):
+        wrong = msgspec.structs.replace(manifest, snapshot_id=field, **{field: value})
+        repository.publish_manifest(wrong)
+        with pytest.raises(DamagedObject, match=r"Object tables/"):
+            verify_snapshot(repository, field)
+
+
+def test_a_segment_is_checked_against_its_own_digest_too(address: str) -> None:
+    repository = open_repository(address, create=True)
+    manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s1")
+    table = repository.read_table(manifest)
+    reader = SegmentReader(repository, manifest, table)
+    assert compute_digest(reader.read(table.rows[1])) == table.rows[1].digest
+    with pytest.raises(DamagedObject, match="does not fit its digest"):
+        reader.read(msgspec.structs.replace(table.rows[1], digest=table.rows[2].digest))
+
+
+def record(ended_ms: int, *, verified: bool = True, drill_id: str = "d1", snapshot_id: str = "s1") -> DrillRecord:
+    return DrillRecord(
+        drill_id=drill_id,
+        snapshot_id=snapshot_id,
+        content_id="c0ffee",
+        verified=verified,
+        started_ms=1,
+        ended_ms=ended_ms,
+        parts={"restore": 5},
+        error=None if verified else DrillError("DAMAGED_OBJECT", "one bit"),
+    )
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Repository:
+    return open_repository(tmp_path / "repository", create=True)
+
+
+def drill_files(repository: Repository) -> list[Path]:
+    return sorted(Path(repository.location).glob("verified/*/*"))
+
+
+@given(st.integers(0, 1 << 47), st.text(), st.booleans(), st.integers(0, 255), st.integers(0, 7))
+def test_drill_record_round_trips_and_detects_bit_flips(
+    number: int, text: str, verified: bool, at: int, bit: int
+) -> None:
+    made = DrillRecord(
+        drill_id=text, snapshot_id="s", content_id="c", verified=verified, started_ms=number, ended_ms=number,
+        parts={text: number}, records=number, links=number, error=DrillError(text, text),
+    )  # fmt: skip
+    data = seal_json(made)
+    assert unseal_json_as(DrillRecord, data, 1) == made
+    changed = bytearray(data)
+    changed[at % len(data)] ^= 1 << bit
+    with pytest.raises(MalformedObject):
+        unseal_json_as(DrillRecord, bytes(changed), 1)
+
+
+def test_latest_drill_record_wins(repository: Repository) -> None:
+    put_drill_record(repository, record(5_000))
+    # A second drill of the same snapshot, within the same second, and one of another snapshot.
+    put_drill_record(repository, record(5_001, drill_id="a0"))
+    put_drill_record(repository, record(9_000, snapshot_id="s2"))
+    assert read_verified_times(repository, ["s1", "s2", "s3"]) == {"s1": 5_001, "s2": 9_000}
+    put_drill_record(repository, record(6_000, verified=False))
+    assert read_verified_times(repository, ["s1", "s2"]) == {"s2": 9_000}
+    put_drill_record(repository, record(7_000, drill_id="d2"))
+    assert read_verified_times(repository, ["s1"]) == {"s1": 7_000}
+
+
+def test_drill_record_put_is_idempotent_and_conflict_is_refused(repository: Repository) -> None:
+    put_drill_record(repository, record(5_000))
+    put_drill_record(repository, record(5_000))
+    assert len(drill_files(repository)) == 1
+    with pytest.raises(RepositoryUnusable):
+        put_drill_record(repository, record(5_000, verified=False))
+
+
+def test_damaged_drill_record_is_reported_and_previous_is_used(repository: Repository) -> None:
+    put_drill_record(repository, record(5_000))
+    put_drill_record(repository, record(6_000))
+    latest = drill_files(repository)[-1]
+    latest.write_bytes(latest.read_bytes().replace(b"c0ffee", b"decaf0"))
+    told: list[DamagedObject] = []
+    assert read_verified_times(repository, ["s1"], told.append) == {"s1": 5_000}
+    assert [error.fields["object"] for error in told] == [f"verified/s1/{latest.name}"]
+    # Complete, but copied from another snapshot.
+    latest.write_bytes(seal_json(record(6_000, snapshot_id="s2")))
+    assert read_verified_times(repository, ["s1"], told.append) == {"s1": 5_000}
+    assert len(told) == 2

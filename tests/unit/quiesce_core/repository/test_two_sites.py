@@ -1,0 +1,72 @@
+"""A hundred snapshots of a changing store on two sites, with random retention, copies, damage and repairs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.repository import open_repository, storage
+from quiesce_core.repository.check import check_repository, repair_repository
+from quiesce_core.repository.copying import copy_snapshot
+from quiesce_core.repository.garbage import collect_garbage
+from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.summary import read_statistics
+from tests.sampling import EXHAUSTIVE
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.unit.quiesce_core.repository.conftest import (
+    Bodies,
+    overwrite_object,
+    read_live_records,
+    read_snapshot_records,
+)
+
+SNAPSHOTS = 100
+
+
+def change(store: MemoryStore, random: Random) -> None:
+    """Change, create or delete some records."""
+    for _ in range(random.randrange(5)):
+        body = None if random.random() < 0.2 else b'{"n":%d}' % random.randrange(1_000)
+        store.put(random.choice((1, 2)), random.choice((3, 9)), random.randrange(3_000), body)
+
+
+@pytest.mark.usefixtures("no_power_is_lost")
+@pytest.mark.parametrize("seed", range(20 if EXHAUSTIVE else 1))
+def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed: int) -> None:
+    random, store, now_ms, key = Random(seed), build_sample_store(pages=3, per_page=3), clock_ms(), generate_key()
+    create_repository(str(tmp_path / "second"), {"cluster": key}, 1)
+    sites = [open_repository(tmp_path / "first", create=True), open_repository(tmp_path / "second", key=key)]
+    right: dict[str, Bodies] = {}
+    for number in range(SNAPSHOTS):
+        change(store, random)
+        snapshot_id, now_ms = f"s{number:03}", now_ms + DAY_MS
+        take_snapshot(store, sites[0], snapshot_id)
+        right[snapshot_id] = read_live_records(store)
+        site, other = random.sample(sites, 2)
+        there = [manifest.snapshot_id for manifest in site.list_snapshots()]
+        for one in random.sample(there, min(len(there), 2)):
+            copy_snapshot(site, other, site.read_manifest(one), lambda _done, _total: None)
+        for one in random.sample(there, max(0, len(there) - random.randrange(5, 30))):
+            remove_snapshot(site, one, lambda _: None, now_ms=now_ms)
+        if number % 4 == 0:
+            collect_garbage(site, now_ms)
+        if number % 10 == 9:
+            lost = random.choice(sorted(sites[0].list_packs().keys() & sites[1].list_packs()))
+            overwrite_object(sites[0], storage.format_pack_name(lost), random.choice((None, b"damaged")))
+            assert repair_repository(*sites, 0, now_ms).remaining_damages == []
+    for site in sites:
+        for _ in range(3):
+            now_ms += 2 * DAY_MS
+            collect_garbage(site, now_ms)
+        manifests = site.list_snapshots()
+        assert len(manifests) > 3
+        for manifest in manifests:
+            assert read_snapshot_records(site, manifest.snapshot_id) == right[manifest.snapshot_id]
+        report = check_repository(site, 1, now_ms)
+        assert (report.unused_bytes, report.damages) == (0, [])
+        # Parts of packs that are in use: docs/guide/retention.md, "Free space in the repository".
+        assert read_statistics(site).unused_bytes < 0.75 * report.stored_bytes

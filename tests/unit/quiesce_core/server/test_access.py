@@ -1,0 +1,211 @@
+"""Who may call what: rights of methods and roles, limits to databases, and the tokens that daemons sign."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from google.protobuf.message import Message
+
+from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
+from quiesce.v1.access_pb2 import (
+    RIGHT_PURGE,
+    RIGHT_READ,
+    RIGHT_RETENTION,
+    RIGHT_SCHEMA,
+    RIGHT_UNSPECIFIED,
+    RIGHT_WRITE,
+    ROLE_ADMIN,
+    ROLE_BACKUP,
+    ROLE_DEVELOPER,
+    ROLE_PURGER,
+    ROLE_READER,
+    ROLE_WRITER,
+    LogInRequest,
+    SetPasswordRequest,
+    User,
+)
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
+from quiesce.v1.database_pb2 import DropDatabaseRequest, PublishDatabaseRequest
+from quiesce.v1.record_pb2 import CombineRequest, GetRequest, WriteRequest
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server import signed_tokens
+from quiesce_core.server.access import (
+    ALL_RIGHTS,
+    CALLER,
+    ROLE_RIGHTS,
+    Authorizer,
+    Caller,
+    MethodAccess,
+    get_required_right,
+)
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from scripts.generate_rights import methods
+from tests.waiting import until
+
+
+@pytest.mark.parametrize("method", methods())
+def test_every_method_states_its_right(method: str) -> None:
+    assert get_required_right(method) != RIGHT_UNSPECIFIED
+
+
+def test_unknown_method_is_refused_for_everyone() -> None:
+    assert get_required_right("/quiesce.v1.Records/Steal") == RIGHT_UNSPECIFIED
+    with pytest.raises(NotAllowed):
+        Caller("admin", ALL_RIGHTS).require_right(RIGHT_UNSPECIFIED)
+
+
+def test_only_one_role_may_purge_and_backups_do_not_delete() -> None:
+    assert [role for role, rights in ROLE_RIGHTS.items() if RIGHT_PURGE in rights] == [ROLE_PURGER]
+    assert RIGHT_RETENTION not in ROLE_RIGHTS[ROLE_BACKUP]
+
+
+def test_a_user_is_limited_to_databases_and_never_reads_the_coordinators_state() -> None:
+    ada = Caller.from_user(User(name="ada", roles=[ROLE_WRITER], databases=["shop"]))
+    ada.authorize_request(GetRequest(database="shop"), RIGHT_READ)
+    for database in ("other", SYSTEM):
+        with pytest.raises(NotAllowed, match=database):
+            ada.authorize_request(GetRequest(database=database), RIGHT_READ)
+    with pytest.raises(NotAllowed, match=SYSTEM):
+        Caller.from_user(User(name="bob", roles=[ROLE_WRITER])).authorize_request(
+            WriteRequest(database=SYSTEM), RIGHT_WRITE
+        )
+
+
+def test_a_developer_cannot_replace_a_database_of_others() -> None:
+    dev = Caller.from_user(User(name="dev", roles=[ROLE_DEVELOPER], databases=["shop"]))
+    dev.authorize_request(PublishDatabaseRequest(name="shop"), RIGHT_SCHEMA)
+    with pytest.raises(NotAllowed, match="other"):
+        dev.authorize_request(PublishDatabaseRequest(name="shop", replaces="other"), RIGHT_SCHEMA)
+
+
+def test_each_part_of_batched_call_needs_its_own_right() -> None:
+    reader = Caller.from_user(User(name="ada", roles=[ROLE_READER], databases=["shop"]))
+    request = CombineRequest()
+    request.parts.add().get.database = "shop"
+    reader.authorize_request(request, RIGHT_READ)
+    request.parts.add().write.database = "shop"
+    with pytest.raises(NotAllowed, match="write"):
+        reader.authorize_request(request, RIGHT_READ)
+    mixed = CombineRequest()
+    for database in ("shop", "other", "shop"):
+        mixed.parts.add().get.database = database
+    with pytest.raises(NotAllowed, match="other"):
+        reader.authorize_request(mixed, RIGHT_READ)
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> Path:
+    create_authority(tmp_path)
+    issue_certificate(tmp_path, "node-2", tmp_path / "node-2", days=1)
+    return tmp_path
+
+
+def test_signed_token_authenticates_daemon(certificates: Path) -> None:
+    directory = certificates / "node-2"
+    token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
+    name, expires_s = signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())
+    assert name == "node-2"
+    assert time.time() < expires_s < time.time() + 3_600
+
+
+def test_invalid_signed_tokens_are_refused(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory, authority = certificates / "node-2", (certificates / "ca.crt").read_bytes()
+    token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
+    header = jwt.get_unverified_header(token)
+    stolen = jwt.encode(
+        {"exp": int(time.time()) + 60}, ec.generate_private_key(ec.SECP256R1()), "ES256", headers={"x5c": header["x5c"]}
+    )
+    unsigned = jwt.encode({"exp": int(time.time()) + 60}, None, "none", headers={"x5c": header["x5c"]})
+    for wrong in (stolen, unsigned, "a.b.c", token[:-4] + "AAAA"):
+        with pytest.raises(NotAuthenticated):
+            signed_tokens.verify_token(wrong, authority)
+    other = certificates / "other"
+    create_authority(other)
+    with pytest.raises(NotAuthenticated, match="another authority"):
+        signed_tokens.verify_token(token, (other / "ca.crt").read_bytes())
+    monkeypatch.setattr(signed_tokens, "_TOKEN_TTL_S", -signed_tokens._LEEWAY_S - 1)
+    with pytest.raises(NotAuthenticated, match="expired"):
+        signed_tokens.verify_token(signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key"), authority)
+
+
+def test_certificate_without_daemon_dns_name_is_refused(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_core.server.certificates.DNS_NAME", "www.example.com")
+    issue_certificate(certificates, "www", certificates / "www", days=1)
+    token = signed_tokens.sign_token(certificates / "www" / "tls.crt", certificates / "www" / "tls.key")
+    with pytest.raises(NotAuthenticated, match="lacks the DNS name `quiesce`"):
+        signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())
+
+
+class FakePeerContext:
+    """The context of a call from an address of IPv6."""
+
+    def peer(self) -> str:
+        return "ipv6:%5Bfd00::7%5D:50000"
+
+
+async def audit_call(method: str, request: Message, caller: Caller | None, error: QuiesceError | None = None) -> Any:
+    """Return the entry of the audit log for one call, or None."""
+
+    async def handler(*_: object) -> None:
+        if error is not None:
+            raise error
+
+    guard = Authorizer(lambda: b"")
+    CALLER.set(caller)
+    with suppress(QuiesceError):
+        await MethodAccess(guard, f"/quiesce.v1.{method}").wrap_with_audit(handler)(request, FakePeerContext())
+    return next(iter(guard.audit.pop_batch()), None)
+
+
+async def test_audit_entry_has_user_call_and_source() -> None:
+    admin, reader = Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]), Caller("bob", ROLE_RIGHTS[ROLE_READER])
+    dropped = await audit_call("Databases/Drop", DropDatabaseRequest(name="shop"), admin)
+    assert (dropped.chain, dropped.user, dropped.source) == (AUDIT_CHAIN_CALLS, "ada", "fd00::7")
+    assert (dropped.call, dict(dropped.subject), dropped.result) == ("Databases/Drop", {"name": "shop"}, "OK")
+    # The administrator changes the password of another user, and the reader its own.
+    for caller, chain in ((admin, AUDIT_CHAIN_CALLS), (reader, AUDIT_CHAIN_ACCESS)):
+        assert (await audit_call("Users/SetPassword", SetPasswordRequest(name="bob"), caller)).chain == chain
+    assert await audit_call("Records/Get", GetRequest(database="shop"), reader) is None
+
+
+async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:
+    request = LogInRequest(name="ada", password="hunter22")  # noqa: S106
+    assert (await audit_call("Users/LogIn", request, None)).user == "ada"
+    failed = await audit_call("Users/LogIn", request, None, LogInFailed(user="ada"))
+    assert (failed.chain, failed.user, failed.subject["name"]) == (AUDIT_CHAIN_ACCESS, "", "ada")
+    assert "hunter22" not in str(failed)
+    # The client asks the leader next, and that call is recorded.
+    assert await audit_call("Users/LogIn", request, None, NoLeader()) is None
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [("Records/Scan", NotAuthenticated), ("Records/Combine", OutcomeUnknown), ("Transfers/Import", OutcomeUnknown)],
+)
+async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
+    method: str, expected: type[QuiesceError]
+) -> None:
+    guard = Authorizer(lambda: b"")
+    access = MethodAccess(guard, f"/quiesce.v1.{method}")
+    CALLER.set(Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]))
+
+    class WithoutToken(FakePeerContext):
+        def invocation_metadata(self) -> tuple[()]:
+            return ()
+
+    async def serve() -> None:
+        with access.track_stream(WithoutToken()):
+            await asyncio.Event().wait()
+
+    serving = asyncio.create_task(serve())
+    await until(lambda: guard.streams)
+    await next(iter(guard.streams)).reauthorize()
+    with pytest.raises(expected):
+        await serving

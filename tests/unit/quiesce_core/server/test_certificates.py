@@ -1,0 +1,86 @@
+"""Certificates and authorities are replaced while daemons and clients run."""
+
+from __future__ import annotations
+
+import ssl
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from quiesce.client.connections import Connection, ConnectionPool
+from quiesce.errors import InvalidRequest
+from quiesce.rpc import tls
+from quiesce_core.server import signed_tokens
+from quiesce_core.server.certificates import add_authority, create_authority, issue_certificate, remove_old_authority
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> Path:
+    create_authority(tmp_path)
+    issue_certificate(tmp_path, "node-2", tmp_path / "node-2", days=1)
+    return tmp_path
+
+
+async def test_changed_certificate_files_are_used_only_if_they_match(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls, "_RELOAD_INTERVAL_S", -1)
+    directory = certificates / "node-2"
+    credentials = tls.Credentials(directory / "ca.crt", directory=directory)
+    connections = ConnectionPool(Connection, credentials)
+    first, token, context = (
+        connections.get_connection("a:1"),
+        credentials.build_auth_metadata(),
+        credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT),
+    )
+    assert connections.get_connection("a:1") is first
+    add_authority(certificates)
+    both, key = (certificates / "ca.crt").read_bytes(), (directory / "tls.key").read_bytes()
+    # A copy has just begun.
+    (directory / "ca.crt").write_bytes(b"")
+    assert connections.get_connection("a:1") is first
+    (directory / "ca.crt").write_bytes(both)
+    assert connections.get_connection("a:1") is not first
+    issue_certificate(certificates, "node-2", directory, days=1)
+    new_key = (directory / "tls.key").read_bytes()
+    (directory / "tls.key").write_bytes(key)
+    assert (credentials.build_auth_metadata(), credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)) == (
+        token,
+        context,
+    )
+    (directory / "tls.key").write_bytes(new_key)
+    assert credentials.build_auth_metadata() != token
+    assert credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT) is not context
+    await connections.close()
+
+
+def test_the_old_authority_stays_until_all_certificates_are_replaced(certificates: Path) -> None:
+    add_authority(certificates)
+    with pytest.raises(InvalidRequest, match="finish that rotation first"):
+        add_authority(certificates)
+    with pytest.raises(InvalidRequest, match="node-2"):
+        remove_old_authority(certificates)
+    issue_certificate(certificates, "node-2", certificates / "node-2", days=1)
+    remove_old_authority(certificates)
+    assert (certificates / "ca.crt").read_text().count("BEGIN") == 1
+    token = signed_tokens.sign_token(certificates / "node-2" / "tls.crt", certificates / "node-2" / "tls.key")
+    assert signed_tokens.verify_token(token, (certificates / "ca.crt").read_bytes())[0] == "node-2"
+
+
+@pytest.mark.parametrize("reason", ["", "expired", "another authority"])
+def test_daemon_logs_invalid_own_certificate_at_start(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    directory = certificates / "node-2"
+    if reason == "expired":
+        monkeypatch.setattr("quiesce_core.server.certificates._CLOCK_SKEW", timedelta(days=3))
+        issue_certificate(certificates, "node-2", directory, days=-1)
+    elif reason:
+        create_authority(certificates / "other")
+        (directory / "ca.crt").write_bytes((certificates / "other" / "ca.crt").read_bytes())
+    monkeypatch.setattr(tls, "_process_credentials", tls.Credentials(directory / "ca.crt", directory=directory))
+    with capture_logs() as logs:
+        tls.check_own_certificate()
+    assert [reason in line["reason"] for line in logs] == ([True] if reason else [])

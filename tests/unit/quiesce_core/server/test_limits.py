@@ -1,0 +1,63 @@
+"""docs/limits.md says what quiesce/limits.py sets."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from quiesce import limits
+
+NAMES = [name for name, value in vars(limits).items() if isinstance(value, int) and name != "MEBIBYTE"]
+
+
+def format_limit(name: str, value: int) -> str:
+    if ("BYTES" not in name and "MEMORY" not in name) or value < 10_000:
+        return f"{value:,}"
+    return f"{value // limits.MEBIBYTE} MiB" if value % limits.MEBIBYTE == 0 else f"{value // 1024} KiB"
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_limit_is_documented_with_its_value(name: str, project_root: Path) -> None:
+    rows = [line for line in (project_root / "docs" / "limits.md").read_text().splitlines() if f"`{name}`" in line]
+    assert len(rows) == 1, f"docs/limits.md needs one row for {name}"
+    assert f"| {format_limit(name, getattr(limits, name))} |" in rows[0]
+
+
+def test_the_size_of_requests_is_documented_for_each_method_that_may_have_more(project_root: Path) -> None:
+    text = (project_root / "docs" / "limits.md").read_text()
+    for method, limit in limits.REQUEST_BYTES_BY_METHOD.items():
+        short = method.removeprefix("/quiesce.v1.")
+        size = format_limit("BYTES", limit)
+        assert any(f"`{short}`" in line and f"| {size} |" in line for line in text.splitlines()), method
+
+
+def test_request_memory_is_sum_of_other_limits() -> None:
+    # A node reads requests of clients and those to its other services apart.
+    places = 2 * (limits.RECEIVE_SLOTS + limits.RECEIVE_SLOTS_SUSPECT + limits.LATE_REQUESTS) + limits.REQUEST_STREAMS
+    assert places * limits.MESSAGE_BYTES <= limits.REQUESTS_MEMORY
+
+
+@pytest.mark.parametrize(("limits_of_files", "connections"), [("-Sn 1024", 2_048), ("-n 1024", 256), ("-n 600", 150)])
+def test_connection_limit_reserves_file_descriptors(limits_of_files: str, connections: int) -> None:
+    program = "from quiesce_core.server.server import max_connections as most; print(most(), most())"
+    shell = f"ulimit {limits_of_files}; exec {sys.executable} -c '{program}'"
+    answer = subprocess.run(["sh", "-c", shell], check=True, capture_output=True, text=True, timeout=60)
+    assert answer.stdout.split() == [str(connections)] * 2
+
+
+def test_a_full_batch_fits_a_message() -> None:
+    # The framing of an operation: tags, lengths, cluster, class name and position stay below this.
+    assert limits.BATCH_BYTES + limits.BATCH_OPERATIONS * 500 <= limits.MESSAGE_BYTES
+
+
+def test_a_record_fits_a_batch() -> None:
+    assert limits.RECORD_BYTES <= limits.BATCH_BYTES
+
+
+@pytest.mark.parametrize("options", [limits.CHANNEL_OPTIONS, limits.SERVER_OPTIONS])
+def test_keepalive_detects_dead_peer_on_both_ends(options: list[tuple[str, int]]) -> None:
+    # gRPC's servers look after two hours; a scan whose reader vanished in the network keeps its place until then.
+    chosen = dict(options)
+    assert chosen["grpc.keepalive_time_ms"] + chosen["grpc.keepalive_timeout_ms"] <= 15_000
+    assert chosen["grpc.keepalive_permit_without_calls"] == 1

@@ -1,0 +1,114 @@
+"""What `latest` means if a repository has snapshots of several lives of a cluster."""
+
+from __future__ import annotations
+
+import itertools
+import re
+
+import click
+import msgspec
+import pytest
+
+from quiesce.errors import SeveralClusters, UnknownSnapshot
+from quiesce_core.snapshot import Manifest, ManifestPosition, TableSummary, Totals
+from quiesce_core.snapshot.history import Lineage, find_latest_snapshot
+from quiesce_core.snapshot.manifest import MAX_ANCESTORS
+from quiesce_tools.cli.main import cli
+
+FIRST = Lineage("a1", "shop")
+RESTORED = FIRST.derive_successor("b2", 20)
+LATER = 10**9
+
+
+def manifest(lineage: Lineage, index: int, *, time_ms: int = 0, **changes: object) -> Manifest:
+    """Return the snapshot `<cluster id>-<index>`."""
+    plain = Manifest(
+        snapshot_id=f"{lineage.cluster_id}-{index}",
+        cluster_id=lineage.cluster_id,
+        cluster_name=lineage.name,
+        ancestors=list(lineage.ancestors),
+        node_id=1,
+        log_position=ManifestPosition(1, index, time_ms, 1),
+        content_id="0" * 64,
+        complete=True,
+        databases=[],
+        table=TableSummary("0" * 64, 0, 0),
+        packs=[],
+        totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
+        base=None,
+        started_ms=1,
+        ended_ms=2,
+    )
+    return msgspec.structs.replace(plain, **changes)
+
+
+def of_old_version(index: int, time_ms: int = 0) -> Manifest:
+    return manifest(Lineage("shop", ""), index, time_ms=time_ms)
+
+
+def latest(*manifests: Manifest, selector: str = "") -> str:
+    [snapshot_id] = {
+        find_latest_snapshot(order, selector, "r").snapshot_id for order in itertools.permutations(manifests)
+    }
+    return snapshot_id
+
+
+def test_ancestors_belong_to_same_history() -> None:
+    snapshots = manifest(FIRST, 10), manifest(FIRST, 20), manifest(RESTORED.derive_successor("c3", LATER), 2 * LATER)
+    assert latest(*snapshots) == latest(*snapshots, selector="shop") == f"c3-{2 * LATER}"
+    assert latest(*snapshots, selector="a") == "a1-20"
+    assert latest(manifest(FIRST, 20), manifest(RESTORED, LATER, complete=False)) == "a1-20"
+    with pytest.raises(UnknownSnapshot):
+        latest(*snapshots, selector="bank")
+
+
+@pytest.mark.parametrize(
+    "snapshots",
+    [
+        pytest.param([manifest(FIRST, 60), manifest(Lineage("b2", "shop"), 5)], id="installed again"),
+        pytest.param([of_old_version(60), manifest(FIRST, 5)], id="installed again after version 0.2.0"),
+        pytest.param([manifest(FIRST, 30), manifest(RESTORED, LATER)], id="the ancestor has continued"),
+        pytest.param([manifest(RESTORED, LATER), manifest(FIRST.derive_successor("c3", 20), LATER)], id="siblings"),
+    ],
+)
+@pytest.mark.parametrize("selector", ["", "shop"])
+def test_ambiguous_latest_is_refused_and_suggested_choices_work(snapshots: list[Manifest], selector: str) -> None:
+    with pytest.raises(SeveralClusters) as caught:
+        latest(*snapshots, selector=selector)
+    choices = re.findall(r"--cluster-id (\S+)", caught.value.message())
+    assert {latest(*snapshots, selector=choice) for choice in choices} == {m.snapshot_id for m in snapshots}
+
+
+def test_reused_legacy_cluster_id_is_detected() -> None:
+    assert latest(of_old_version(5, time_ms=100), of_old_version(60, time_ms=200)) == "shop-60"
+    with pytest.raises(SeveralClusters, match="snapshot shop-5 "):
+        latest(of_old_version(60, time_ms=100), of_old_version(5, time_ms=200), selector="shop")
+
+
+def test_an_abandoned_snapshot_is_never_the_latest() -> None:
+    snapshots = manifest(FIRST, 60), manifest(FIRST, 20, abandoned_snapshots=["a1-60"])
+    with pytest.raises(SeveralClusters, match=r"--cluster-id a1 .* snapshot a1-60"):
+        latest(*snapshots)
+    assert latest(*snapshots, selector="a1") == "a1-20"
+
+
+def test_the_number_of_ancestors_is_bounded() -> None:
+    lineage = FIRST
+    for number in range(MAX_ANCESTORS + 1):
+        lineage = lineage.derive_successor(str(number), number)
+    assert [ancestor.cluster_id for ancestor in lineage.ancestors] == [str(n) for n in reversed(range(MAX_ANCESTORS))]
+
+
+def test_every_command_that_accepts_latest_has_the_option_that_its_error_names() -> None:
+    def walk(command: click.Command) -> list[click.Command]:
+        if not isinstance(command, click.Group):
+            return [command]
+        context = click.Context(command)
+        return [leaf for name in command.list_commands(context) for leaf in walk(command.get_command(context, name))]
+
+    def accepts_latest(command: click.Command) -> bool:
+        return any("`latest`" in (getattr(part, "help", "") or "") for part in (command, *command.params))
+
+    commands = list(filter(accepts_latest, walk(cli)))
+    assert {"export", "copy", "restore", "verify", "run"} <= {command.name for command in commands}
+    assert [c.name for c in commands if not any("--cluster-id" in param.opts for param in c.params)] == []

@@ -1,0 +1,358 @@
+"""quiesce doctor: each check finds its mistake, and says what to do."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import resource
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import pytest
+
+from quiesce import __version__
+from quiesce.errors import InvalidConfiguration, NoAnswer, NotAllowed, NotAuthenticated
+from quiesce.text import DAY_MS
+from quiesce.v1.database_pb2 import Database, IndexBuild
+from quiesce.v1.node_pb2 import (
+    SERVING_STATE_CATCHING_UP,
+    SERVING_STATE_SERVING,
+    ClusterLevel,
+    DiskSpace,
+    Member,
+    NodeStatus,
+)
+from quiesce.v1.policy_pb2 import Policy, PolicyDrill, PolicySpec
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_tools.cli.commands.doctor import format_findings
+from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Problem, Severity, cluster, host, run_checks
+from quiesce_tools.cli.doctor.cluster import CLUSTER_CHECKS, ClockOffset, ClusterView
+from quiesce_tools.cli.doctor.host import (
+    HOST_CHECKS,
+    HostedDaemon,
+    find_file_system_type,
+    find_lock_owner_pid,
+    read_daemon_config,
+)
+from quiesce_tools.cli.main import cli
+from quiesce_tools.cli.options import DaemonCommand
+
+NOW_MS = 1_800_000_000_000
+NO_RESPONSE = NoAnswer(addresses="10.0.0.2:7101", seconds=5, detail="timed out")
+GIBIBYTE = 1 << 30
+
+
+def make_status(node: int, **changed: object) -> NodeStatus:
+    """Return the state of a healthy node. Node 1 is the leader of three."""
+    members = [Member(node_id=other, internal_port=17101, active=True) for other in (1, 2, 3)]
+    healthy: dict[str, object] = {
+        "node_id": node, "leader_id": 1, "serving": SERVING_STATE_SERVING, "version": __version__, "members": members,
+        "disk": DiskSpace(free_bytes=90 * GIBIBYTE, reserve_bytes=GIBIBYTE), "supported_level": 3,
+        "cluster_level": ClusterLevel(level=3), "certificate_expires_ms": NOW_MS + 300 * DAY_MS,
+    }  # fmt: skip
+    return NodeStatus(**{**healthy, **changed})  # type: ignore[arg-type]
+
+
+def make_view(*third: NodeStatus | NoAnswer, **changed: object) -> ClusterView:
+    """Return a healthy cluster, with another state of node 3."""
+    nodes = [make_status(1), make_status(2), *(third or (make_status(3),))]
+    members = [(Member(node_id=node, address=f"10.0.0.{node}:7101"), one) for node, one in enumerate(nodes, 1)]
+    healthy = ClusterView(
+        now_ms=NOW_MS,
+        nodes=members,
+        clocks={node: ClockOffset(0, 1) for node in (1, 2, 3)},
+        coordinator="10.0.0.1:7100",
+        policies=[make_policy()],
+    )
+    return replace(healthy, **changed)  # type: ignore[arg-type]
+
+
+def make_policy(**changed: object) -> Policy:
+    healthy: dict[str, object] = {
+        "spec": PolicySpec(name="nightly"), "next_ms": NOW_MS + 1, "last_success_ms": NOW_MS - DAY_MS,
+        "last_verified_ms": NOW_MS - 7 * DAY_MS,
+    }  # fmt: skip
+    return Policy(**{**healthy, **changed})  # type: ignore[arg-type]
+
+
+def filter_problems(findings: Iterator[Diagnosis]) -> list[Diagnosis]:
+    return [one for one in findings if one.severity is not Severity.OK]
+
+
+def test_healthy_cluster_passes_every_check() -> None:
+    found = list(run_checks(CLUSTER_CHECKS, make_view()))
+    assert [(one.check, one.severity, one.remedy) for one in found] == [
+        (c.name, Severity.OK, "") for c in CLUSTER_CHECKS
+    ]
+
+
+FULL = DiskSpace(free_bytes=1, reserve_bytes=GIBIBYTE, full=True)
+OTHERS = [Member(node_id=3, internal_port=17101, active=False)]
+DUPLICATE = IndexBuild(failure="DUPLICATE_KEY", fields={"rid": "#6:0", "other": "#6:1", "key": '"a"'})
+WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
+    ("members", make_view(error=NO_RESPONSE, nodes=()), "error", "The cluster does not answer: timed out"),
+    ("members", make_view(error=NotAuthenticated(detail="expired"), nodes=()), "error", "The cluster refuses you: expired"),
+    ("members", make_view(NO_RESPONSE), "error", "Node 3 at 10.0.0.3:7101 does not answer: timed out"),
+    ("members", make_view(make_status(3, serving=SERVING_STATE_CATCHING_UP)), "warning", "Node 3 does not serve"),
+    ("members", make_view(nodes=[(Member(node_id=1), make_status(1, leader_id=0))]), "error", "No node is the leader"),
+    (
+        "ports", make_view(nodes=[(Member(node_id=1), make_status(1, members=OTHERS)), (Member(node_id=3), make_status(3))]),
+        "error", "Node 3 answers this machine, but not node 1",
+    ),
+    ("ports", make_view(nodes=[(Member(node_id=2), make_status(2, leader_id=0))]), "warning", "no leader answers"),
+    ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(-9_000, 1)}), "warning", "node 2 is 9 s behind"),
+    ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(400_000, 1)}), "error", "refuse its calls"),
+    ("versions", make_view(make_status(3, version="0.0.9")), "warning", "0.0.9 on node 3"),
+    ("versions", make_view(nodes=[(Member(node_id=1), make_status(1, version="0.0.9"))]), "warning", "the nodes have 0.0.9"),
+    ("versions", make_view(make_status(3, cluster_level=ClusterLevel(level=3, held=True), applied_index=9)), "warning", "held"),
+    ("disks", make_view(make_status(3, disk=FULL)), "error", "accepts no writes"),
+    ("certificates", make_view(make_status(3, certificate_expires_ms=NOW_MS + DAY_MS)), "warning", "node 3 expires"),
+    ("indexes", make_view(databases=[Database(name="d", rebuilds={"U.name": DUPLICATE})]), "error", "#6:0 and #6:1"),
+    ("indexes", make_view(databases=NO_RESPONSE), "warning", "not checked"),
+    ("coordinator", make_view(policies=NO_RESPONSE), "error", "No coordinator answers at 10.0.0.1:7100"),
+    ("coordinator", make_view(policies=NotAllowed(user="web", right="monitor")), "warning", "may not see"),
+    ("backups", make_view(policies=[]), "error", "No backup is scheduled"),
+    ("backups", make_view(policies=[make_policy(paused=True)]), "warning", "paused"),
+    ("backups", make_view(policies=[make_policy(failures=2, last_error="disk full")]), "error", "disk full"),
+    ("backups", make_view(policies=[make_policy(next_ms=NOW_MS - DAY_MS)]), "error", "is due since"),
+    ("backups", make_view(policies=[make_policy(last_success_ms=0)]), "warning", "no snapshot yet"),
+    ("backups", make_view(policies=[make_policy(last_verified_ms=0)]), "warning", "nightly: never"),
+    ("backups", make_view(policies=[make_policy(last_verified_ms=NOW_MS - 60 * DAY_MS)]), "warning", "60 d ago"),
+    ("backups", make_view(policies=[make_policy(drill=PolicyDrill(failures=1, last_error="damaged"))]), "error", "damaged"),
+    ("repositories", make_view(repositories=NO_RESPONSE), "warning", "not known"),
+    ("repositories", make_view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error", "cannot be"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("check", "wrong", "severity", "text"), WRONG_CLUSTERS, ids=lambda one: str(one)[:40])
+def test_cluster_check_finds_its_problem(check: str, wrong: ClusterView, severity: str, text: str) -> None:
+    found = [one for one in filter_problems(run_checks(CLUSTER_CHECKS, wrong)) if one.check == check]
+    assert [one.severity for one in found] == [severity]
+    assert text in found[0].text
+    assert found[0].remedy
+
+
+def test_every_check_has_a_case_in_which_it_fails() -> None:
+    assert {check for check, *_ in WRONG_CLUSTERS} == {check.name for check in CLUSTER_CHECKS}
+    assert set(WRONG_HOSTS) == {check.name for check in HOST_CHECKS}
+
+
+def test_log_time_is_compared_with_the_clocks() -> None:
+    [problem] = cluster.check_clocks(make_view(make_status(3, log_time_ms=NOW_MS + 400 * DAY_MS)))
+    assert "Log time is 400 d ahead" in repr(problem)
+    assert not list(cluster.check_clocks(make_view(make_status(3, log_time_ms=NOW_MS - DAY_MS))))
+
+
+def test_slow_response_is_not_reported_as_clock_skew() -> None:
+    late = make_view(clocks={1: ClockOffset(0, 1), 2: ClockOffset(3_000, 2_500), 3: ClockOffset(0, 1)})
+    assert list(cluster.check_clocks(late)) == []
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> HostedDaemon:
+    """A node that is ready for its first start."""
+    create_authority(tmp_path / "certs")
+    issue_certificate(tmp_path / "certs", "node-1", tmp_path / "certs/node-1", days=90)
+    return HostedDaemon(
+        listen="127.0.0.1:0@0", metrics="", certificates=tmp_path / "certs/node-1", node_id=1, data=tmp_path / "data"
+    )
+
+
+def use_occupied_port(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> HostedDaemon:
+    return replace(daemon, metrics="192.0.2.1:7201")
+
+
+def use_unknown_host(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> HostedDaemon:
+    return replace(daemon, members={2: "nowhere.invalid:7101"})
+
+
+def use_unsynchronized_clock(daemon: HostedDaemon, patch: pytest.MonkeyPatch) -> HostedDaemon:
+    patch.setattr(host, "_read_clock_sync_state", lambda: 5)
+    return daemon
+
+
+def use_low_open_files_limit(daemon: HostedDaemon, patch: pytest.MonkeyPatch) -> HostedDaemon:
+    patch.setattr(resource, "getrlimit", lambda _: (256, 1_024))
+    return daemon
+
+
+def use_tmpfs(daemon: HostedDaemon, patch: pytest.MonkeyPatch) -> HostedDaemon:
+    patch.setattr(host, "find_file_system_type", lambda _: "tmpfs")
+    return daemon
+
+
+def use_certificate_of_another_node(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> HostedDaemon:
+    return replace(daemon, node_id=2)
+
+
+def make_key_world_readable(daemon: HostedDaemon, _: pytest.MonkeyPatch) -> HostedDaemon:
+    assert daemon.certificates
+    (daemon.certificates / "tls.key").chmod(0o644)
+    return daemon
+
+
+WRONG_HOSTS: dict[str, tuple[Callable[[HostedDaemon, pytest.MonkeyPatch], HostedDaemon], str]] = {
+    "host ports": (use_occupied_port, "Node 1 cannot listen on 192.0.2.1:7201: Cannot assign requested address"),
+    "host connections": (use_unknown_host, "The host name in nowhere.invalid:17101 is not known"),
+    "host clock": (use_unsynchronized_clock, "No program synchronizes the clock"),
+    "host limits": (use_low_open_files_limit, "may open only 1,024 files"),
+    "host disks": (use_tmpfs, "is in memory (tmpfs)"),
+    "host certificates": (use_certificate_of_another_node, "belongs to node-1, and this is node 2"),
+    "host permissions": (make_key_world_readable, "All users of this machine can read"),
+}
+
+
+@pytest.fixture(autouse=True)
+def usual_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine of the tests may have no NTP, and a slow disk."""
+    monkeypatch.setattr(host, "_read_clock_sync_state", lambda: 0)
+    monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.001)
+    monkeypatch.setattr(host, "find_file_system_type", lambda _: "ext4")
+    monkeypatch.setattr(host, "compute_default_reserve_bytes", lambda _: 0)
+
+
+def run_host_checks(*daemons: HostedDaemon) -> list[Diagnosis]:
+    return filter_problems(run_checks(HOST_CHECKS, daemons))
+
+
+@pytest.mark.parametrize("check", WRONG_HOSTS)
+def test_host_check_finds_its_problem(check: str, daemon: HostedDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_host_checks(daemon) == []
+    spoil, text = WRONG_HOSTS[check]
+    found = [one for one in run_host_checks(spoil(daemon, monkeypatch)) if one.check == check]
+    assert any(text in one.text for one in found), found
+    assert all(one.remedy for one in found)
+
+
+def test_unsuitable_disks_are_reported(daemon: HostedDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    def found() -> str:
+        return " ".join(f"{one.severity}: {one.text}" for one in run_host_checks(daemon))
+
+    for kind, text in {"nfs4": "warning: .* on a network file system", "overlay": "error: .* in the container"}.items():
+        monkeypatch.setattr(host, "find_file_system_type", lambda _, kind=kind: kind)
+        assert re.search(text, found())
+    monkeypatch.setattr(host, "find_file_system_type", lambda _: "ext4")
+    monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.05)
+    assert "fsync on the disk" in found()
+    monkeypatch.setattr(host, "measure_fsync_s", lambda _: 0.001)
+    daemon = replace(daemon, disk_reserve=1 << 60)
+    assert "error: The disk of" in found()
+
+
+def test_data_and_backups_on_same_disk_are_reported(daemon: HostedDaemon, tmp_path: Path) -> None:
+    places = {"default": str(tmp_path / "repository"), "offsite": "s3://bucket/shop"}
+    coordinator = HostedDaemon(listen="127.0.0.1:0", metrics="", certificates=None, repositories=places)
+    (found,) = run_host_checks(daemon, coordinator)
+    assert f"{tmp_path}/repository is on the same disk as {tmp_path}/data" in found.text
+
+
+def test_invalid_certificates_are_reported(daemon: HostedDaemon, tmp_path: Path) -> None:
+    assert daemon.certificates
+    issue_certificate(tmp_path / "certs", "node-1", daemon.certificates, days=10)
+    assert "expires at" in run_host_checks(daemon)[0].text
+    create_authority(tmp_path / "others")
+    issue_certificate(tmp_path / "others", "node-1", tmp_path / "others/node-1", days=90)
+    (daemon.certificates / "ca.crt").write_bytes((tmp_path / "others/ca.crt").read_bytes())
+    assert run_host_checks(daemon)[0].severity is Severity.ERROR
+    (daemon.certificates / "tls.key").write_bytes((tmp_path / "others/node-1/tls.key").read_bytes())
+    assert "does not belong to" in run_host_checks(daemon)[0].text
+    (daemon.certificates / "tls.crt").unlink()
+    assert "tls.crt: No such file" in run_host_checks(daemon)[0].text
+
+
+def test_unstarted_peer_is_a_warning(daemon: HostedDaemon) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        (found,) = run_host_checks(replace(daemon, join=(address,)))
+    assert (found.severity, found.text) == (Severity.WARNING, f"Nothing listens at {address}.".rstrip("."))
+
+
+def test_files_of_another_user_are_reported(daemon: HostedDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert daemon.data
+    daemon.data.mkdir()
+    # Only root can give files away, so the check gets another owner of all files.
+    monkeypatch.setattr(host, "_has_permission", lambda path, _user, right: path.name != "tls.key")
+    assert [one.text.split()[2:5] for one in run_host_checks(daemon)] == [
+        ["cannot", "read", f"{daemon.certificates}/tls.key"]
+    ]
+
+
+def test_file_permission_follows_mode_bits(tmp_path: Path) -> None:
+    file, me = tmp_path / "file", os.geteuid() or 12_345
+    file.touch(mode=0o400)
+    os.chown(file, me, -1)
+    assert host._has_permission(file, me, 0o400)
+    assert not host._has_permission(file, me, 0o200)
+    assert not host._has_permission(file, me + 1, 0o400)
+
+
+def test_lock_file_identifies_running_process(daemon: HostedDaemon) -> None:
+    assert daemon.data
+    daemon.data.mkdir()
+    with (daemon.data / "lock").open("w") as lock:
+        assert find_lock_owner_pid(daemon.data / "lock") == 0
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert daemon.find_running_pid() == os.getpid()
+        # The ports of a running node are in use.
+        assert run_host_checks(replace(daemon, metrics="192.0.2.1:7201")) == []
+
+
+def test_hanging_or_denied_check_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_tools.cli.doctor._CHECK_TIMEOUT_S", 0.05)
+    released = threading.Event()
+
+    def hang(_: object) -> list[Problem]:
+        released.wait(10)
+        return []
+
+    def refused(_: object) -> list[Problem]:
+        raise PermissionError(13, "Permission denied", "/etc/quiesce/certs")
+
+    checks = [DoctorCheck("disks", hang, "Fine."), DoctorCheck("permissions", refused, "Fine.")]
+    found = list(run_checks(checks, None))
+    released.set()
+    assert [one.severity for one in found] == [Severity.ERROR, Severity.WARNING]
+    assert "/etc/quiesce/certs" in found[1].text
+
+
+def test_file_system_type_is_that_of_innermost_mount() -> None:
+    mounts = (
+        "22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n"
+        "40 22 0:40 / /var/lib/my\\040data rw shared:2 master:1 - nfs4 server:/x rw\n"
+    )
+    assert find_file_system_type(Path("/var/lib/my data/node"), mounts) == "nfs4"
+    assert find_file_system_type(Path("/var/lib/other"), mounts) == "ext4"
+
+
+def test_configurations_are_read_as_the_daemons_read_them(tmp_path: Path, project_root: Path) -> None:
+    found = {name: cli.get_command(click.Context(cli), name) for name in ("node", "coordinator")}
+    commands = {name: one for name, one in found.items() if isinstance(one, DaemonCommand)}
+    node = read_daemon_config(project_root / "deploy/config/node.toml", commands)
+    assert (node.name, node.listen_addresses) == ("node 1", ["10.0.0.1:7101", "10.0.0.1:17101"])
+    assert node.peer_addresses == ["10.0.0.2:7101", "10.0.0.3:7101"]
+    coordinator = read_daemon_config(project_root / "deploy/config/coordinator.toml", commands)
+    assert (coordinator.node_id, coordinator.listen_addresses) == (0, ["10.0.0.1:7100"])
+    (tmp_path / "node.toml").write_text('node_id = 4\ndata = "x"\nmembers = "1=10.0.0.1:7101"\n')
+    with pytest.raises(InvalidConfiguration, match="node 4"):
+        read_daemon_config(tmp_path / "node.toml", commands)
+    with pytest.raises(InvalidConfiguration, match="No such file"):
+        read_daemon_config(tmp_path / "missing.toml", commands)
+
+
+def test_the_text_has_a_remedy_below_each_problem() -> None:
+    found = [
+        Diagnosis("clocks", Severity.OK, "Fine."),
+        Diagnosis("disks", Severity.ERROR, "Full", "Free some space."),
+    ]
+    assert format_findings(found).splitlines() == [
+        "ok       clocks            Fine.",
+        "error    disks             Full.",
+        "                           -> Free some space.",
+    ]

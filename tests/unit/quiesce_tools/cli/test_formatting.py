@@ -1,0 +1,56 @@
+"""Messages of the protocol in their JSON form."""
+
+from __future__ import annotations
+
+import io
+import json
+import pkgutil
+from contextlib import ExitStack
+from importlib import import_module
+
+import quiesce.v1
+from quiesce.v1.backup_pb2 import Job, JobEvent, JobState
+from quiesce.v1.node_pb2 import DrainRequest, RestoreProgress, RestoreStep
+from quiesce_tools.cli.formatting import show_restore_progress
+from quiesce_tools.cli.output import Output, StagedProgress
+from quiesce_tools.json_forms import TIMESTAMP_FIELDS, fields_to_json, job_to_json
+
+DURATIONS = {
+    "budget_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms", "latency_budget_ms", "lease_ms",
+    "over_budget_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms", "wait_ms", "within_ms",
+}  # fmt: skip
+
+
+def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
+    found = set()
+    for module in pkgutil.iter_modules(quiesce.v1.__path__, "quiesce.v1."):
+        if module.name.endswith("_pb2"):
+            messages = list(import_module(module.name).DESCRIPTOR.message_types_by_name.values())
+            for message in messages:
+                messages += message.nested_types
+                found |= {field.name for field in message.fields if field.name.endswith("_ms")}
+    assert found == TIMESTAMP_FIELDS | DURATIONS
+    assert not TIMESTAMP_FIELDS & DURATIONS
+
+
+def test_a_time_has_both_forms_and_a_duration_has_one() -> None:
+    events = [JobEvent(at_ms=1_797_618_600_125, step="drain", text="x")]
+    facts = job_to_json(Job(id="j", state=JobState.JOB_STATE_RUNNING, started_ms=1_797_618_600_125, events=events))
+    assert (facts["started_ms"], facts["started"]) == (1_797_618_600_125, "2026-12-18T18:30:00.125Z")
+    assert (facts["ended_ms"], facts["ended"]) == (0, None)
+    assert facts["events"][0]["at"] == "2026-12-18T18:30:00.125Z"
+    assert fields_to_json(DrainRequest(ttl_ms=60_000), "ttl_ms") == {"ttl_ms": 60_000}
+
+
+def test_restore_progress_shows_index_build_and_check() -> None:
+    out = io.StringIO()
+    with ExitStack() as stack:
+        bars = StagedProgress(Output(output_format="json", out=out), stack)
+        show_restore_progress(bars, RestoreProgress(pages_total=2, pages_done=1))
+        show_restore_progress(bars, RestoreProgress(step=RestoreStep.RESTORE_STEP_INDEX, index_entries=7))
+        show_restore_progress(bars, RestoreProgress(step=RestoreStep.RESTORE_STEP_CHECK, records=9, records_checked=3))
+    shown = [json.loads(line) for line in out.getvalue().splitlines()]
+    # A stage that is followed by another one has ended, even if its last progress was not sent.
+    assert [(line["title"], line["done"], line["total"]) for line in shown] == [
+        ("Restore", 1, 2), ("Restore", 2, 2), ("Build indexes", 7, None), ("Check", 3, 9),
+    ]  # fmt: skip

@@ -1,0 +1,289 @@
+"""quiesce_tools.cli.commands.import_ and export: the lines that OrientDB's users know."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+import json
+import os
+import re
+import signal
+from collections.abc import Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeader, TruncatedExport, UnfitRecordInExport
+from quiesce.v1.database_pb2 import Database, SchemaChange
+from quiesce_core.orientdb import ExportOptions, export_database, import_database, parse_export_options
+from quiesce_tools.cli.commands import import_
+from quiesce_tools.cli.commands.export import ExportProgressPrinter, format_progress_dots
+from quiesce_tools.cli.commands.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
+from quiesce_tools.cli.main import run
+from quiesce_tools.cli.output import Output
+from tests.paths import EXAMPLES, ROOT
+from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
+from tests.unit.quiesce_core.orientdb.export_builder import build_record_json, write_export
+
+TEMPLATE = ("orientdb-exports", "templates", "orient-3.2-template.json")
+
+
+async def test_export_prints_lines_of_orientdb_manual(shared: Path, tmp_path: Path) -> None:
+    """An export prints the lines of the page `Export and Import` in the same order, and nothing in between."""
+    err = io.StringIO()
+    output, cluster, path = Output(out=io.StringIO(), err=err), ClusterInMemory(), shared.joinpath(*TEMPLATE)
+    with ExitStack() as stack:
+        await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
+    said = strip_progress_lines(err)
+    assert said[0] == "Importing records..."
+    assert all(re.fullmatch(r"- Imported records into the cluster '\w+': \d+ records", line) for line in said[1:])
+    assert "- Imported records into the cluster 'person': 2 records" in said
+
+    err = io.StringIO()
+    with ExitStack() as stack:
+        shown = ExportProgressPrinter(Output(err=err), stack, "/temp/petshop.export", ExportOptions())
+        await export_database(cluster, "shop", tmp_path / "x.gz", progress=shown)
+    said = err.getvalue().splitlines()
+    assert said[:6] == [
+        "Exporting current database to: /temp/petshop.export...",
+        "",
+        "Exporting database info...OK",
+        "Exporting dictionary...OK",
+        "Exporting schema...OK",
+        "Exporting clusters...",
+    ]
+    assert all(re.fullmatch(r"- Exporting cluster '\w+' \(records=\d+\) -> \.*OK", line) for line in said[6:])
+    assert "- Exporting cluster 'person' (records=2) -> OK" in said
+
+
+def strip_progress_lines(text: io.StringIO) -> list[str]:
+    return [line for line in text.getvalue().splitlines() if not re.match(r"(Check|Import): ", line)]
+
+
+def test_excluded_sections_print_no_line() -> None:
+    err = io.StringIO()
+    with ExitStack() as stack:
+        options = parse_export_options("-excludeAll -includeInfo=true")
+        ExportProgressPrinter(Output(err=err), stack, "x", options).on_scan_started(5)
+    assert err.getvalue() == "Exporting current database to: x...\n\nExporting database info...OK\n"
+
+
+@pytest.mark.parametrize(
+    ("records", "printed"), [(0, 0), (10, 0), (11, 11), (19, 19), (20, 10), (100, 10), (1000, 10), (17_003, 10)]
+)
+def test_a_dot_for_each_tenth_of_the_records(records: int, printed: int) -> None:
+    def engine(total: int) -> int:
+        # ODatabaseExport.exportRecord, one record after the other.
+        return sum((number + 1) % (total // 10) == 0 for number in range(1, total + 1)) if total > 10 else 0
+
+    assert len(format_progress_dots(records)) == engine(records) == printed
+
+
+class Stdin:
+    """Standard input with the given bytes."""
+
+    def __init__(self, data: bytes) -> None:
+        self.buffer = io.BytesIO(data)
+
+
+@pytest.mark.parametrize("packed", [False, True])
+def test_an_import_reads_standard_input(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, packed: bool
+) -> None:
+    data = (EXAMPLES / "orient-3.2-template.json").read_bytes()
+    for given, code in ((data, 0), (data[:3000], TruncatedExport.exit_code)):
+        monkeypatch.setattr("sys.stdin", Stdin(gzip.compress(given) if packed else given))
+        assert run(["import", "-", "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1"]) == code
+    out, err = capsys.readouterr()
+    assert "13 records" in out
+    assert "standard input ends too early, at byte 3000" in err
+
+
+def test_standard_input_does_not_fill_the_disk(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.stdin", Stdin(b"{}"))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=99_999, f_frsize=4096, f_blocks=1 << 30))
+    assert run(["import", "-", "--database", "x", "--dry-run"]) == FileUnusable.exit_code
+    assert "set TMPDIR" in capsys.readouterr().err
+
+
+@dataclass
+class InterruptedCluster(ClusterInMemory):
+    """Ctrl-C is pressed while the last step of an import is in flight. The cluster applies it after that."""
+
+    interrupts: int = 0
+
+    def __call__(self, *_: object, **__: object) -> AbstractAsyncContextManager[ClusterInMemory]:
+        return nullcontext(self)
+
+    async def alter_schema(
+        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+    ) -> Database:
+        if not any(one.HasField("publish_cluster") for one in changes):
+            return await super().alter_schema(name, changes, timeout_s=timeout_s)
+        return await self._applied_late(super().alter_schema(name, changes, timeout_s=timeout_s))
+
+    async def publish_database(self, name: str, *, replaces: str = "") -> Database:
+        return await self._applied_late(super().publish_database(name, replaces=replaces))
+
+    async def _applied_late(self, change: Coroutine[None, None, Database]) -> Database:
+        applied = asyncio.ensure_future(change)
+        for _ in range(self.interrupts):
+            signal.raise_signal(signal.SIGTERM)
+            # The loop handles the signal in one of its next rounds.
+            await asyncio.sleep(0.05)
+        return await applied
+
+
+@pytest.mark.parametrize("option", ["--merge", "--replace-empty"])
+@pytest.mark.parametrize(
+    ("interrupts", "fails", "says"),
+    [
+        (1, False, "The import into `x` is complete."),
+        (1, True, "Nothing was imported."),
+        (2, False, "The import may be complete."),
+    ],
+)
+def test_interrupted_import_reports_its_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    option: str,
+    interrupts: int,
+    fails: bool,
+    says: str,
+) -> None:
+    cluster = InterruptedCluster(interrupts=interrupts)
+    cluster.add("x", [], [])
+    if fails and option == "--merge":
+        cluster.fail_alter = (2, NoLeader())
+    elif fails:
+        cluster.fail_publish = NoLeader()
+    monkeypatch.setattr(import_, "AsyncClient", cluster)
+    path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="one"))
+    assert run(["import", str(path), "--database", "x", option]) == 130
+    assert f"Interrupted. {says}" in capsys.readouterr().err
+    assert bool(cluster.databases["x"].records) is not fails
+    assert list(cluster.databases) == ["x"]
+
+
+def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    path = ROOT / "tests" / "interop" / "cases" / "empty-text-in-integer-index.json"
+    arguments = ["import", str(path), "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1", "--output", "json"]
+    assert run(arguments) == UnfitRecordInExport.exit_code
+    out, err = capsys.readouterr()
+    assert json.loads(out.splitlines()[-1])["error"] == json.loads(err)["reason"] == "UNFIT_RECORD_IN_EXPORT"
+
+
+async def test_transfer_progress_as_json(shared: Path, tmp_path: Path) -> None:
+    out = io.StringIO()
+    output = Output(output_format="json", out=out, err=out)
+    cluster = ClusterInMemory()
+    with ExitStack() as stack:
+        path = shared.joinpath(*TEMPLATE)
+        report = await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
+    print_import_report(output, import_report_to_json(report))
+    lines = [json.loads(line) for line in out.getvalue().splitlines()]
+    assert {line["type"] for line in lines} == {"message", "progress", "result"}
+    assert {"cluster": "person", "records": 2}.items() <= next(
+        one for one in lines if "cluster" in one and one["cluster"] == "person"
+    ).items()
+    assert lines[-1]["records"] == 13
+    assert lines[-1]["dangling_listed"] == []
+
+
+def test_inspect_prints_text(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "inspect", str(EXAMPLES / "all-types-1.3.json.gz")]) == 0
+    said = capsys.readouterr().out.splitlines()
+    assert "Written by OrientDB 1.3.0, exporter version 5" in said
+    assert "Sections: info, clusters, schema, records, indexes, manualIndexes" in said
+    assert "Records: 23, 3 of them internal records of OrientDB" in said
+    assert "  6  base (8)" in said
+    assert "  3  Customer" in said
+    assert "Links: 17 resolved, 1 dangling" in said
+    assert "  #8:6 lostlist[0] -> #8:5" in said
+    assert "   5  classes with `super-class`, of engines before 2.1" in said
+
+
+def test_inspect_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "inspect", str(EXAMPLES / "all-types-3.2.34.json.gz"), "--output", "json"]) == 0
+    found = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert found["exporter_version"] == 13
+    assert found["records"] == 155
+    assert found["irregularities"]["extra commas between records"] == 154
+    assert found["sections"][0] == {"name": "info", "byte": 8}
+    assert {"id": 14, "name": "base", "records": 64} in found["clusters"]
+
+
+def test_inspect_reports_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "inspect", str(tmp_path / "absent")]) == FileUnusable.exit_code
+    data = (EXAMPLES / "orient-3.2-template.json").read_bytes()
+    (tmp_path / "cut").write_bytes(data[:-100])
+    assert run(["orientdb", "inspect", str(tmp_path / "cut")]) == TruncatedExport.exit_code
+    assert "indexes" in capsys.readouterr().err
+
+
+def write_records(path: Path, records: list[dict[str, object]]) -> str:
+    whole = [{"@type": "d", "@version": 1} | one for one in records]
+    schema = {"classes": [{"name": "A", "default-cluster-id": 9, "cluster-ids": [9]}]}
+    clusters = [{"name": "a", "id": 9}]
+    path.write_text(json.dumps({"clusters": clusters, "schema": schema, "records": whole}))
+    return str(path)
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> tuple[str, str]:
+    left = [{"@rid": f"#9:{n}", "@class": "A", "n": n} for n in range(5)]
+    right = [
+        left[0] | {"@version": 3},
+        {"n": 1, "@rid": "#9:1", "@class": "A"},
+        left[2] | {"n": 7, "@fieldTypes": "n=l"},
+        left[4],
+    ]
+    return write_records(tmp_path / "left.json", left), write_records(tmp_path / "right.json", right)
+
+
+def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "diff", *files]) == ExportsDiffer.exit_code
+    out, err = capsys.readouterr()
+    assert out.splitlines() == [
+        "record #9:0: @version: 1 | 3",
+        "record #9:2: n: 2 | 7 (l)",
+        "record #9:3 is only on the left",
+        "2 equal records; 3 differences.",
+    ]
+    assert "Differences: 3" in err
+
+
+def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "diff", *files, "--ignore-versions", "--limit", "1"]) == ExportsDiffer.exit_code
+    assert capsys.readouterr().out.splitlines() == [
+        "record #9:2: n: 2 | 7 (l)",
+        "3 equal records; 2 differences, 1 of them shown.",
+    ]
+
+
+def test_diff_prints_json(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "diff", *files, "--limit", "0", "--output", "json"]) == ExportsDiffer.exit_code
+    out, err = capsys.readouterr()
+    lines = [json.loads(line) for line in out.splitlines()]
+    assert lines[1] == {
+        "type": "difference", "what": "record", "name": "#9:2", "path": "n", "left": "2", "right": "7 (l)",
+    }  # fmt: skip
+    assert lines[-1] == {"type": "result", "equal_records": 2, "differences": 3, "by_what": {"record": 3}}
+    assert json.loads(err)["reason"] == "EXPORTS_DIFFER"
+
+
+def test_diff_of_equal_files_succeeds(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["orientdb", "diff", files[0], files[0]]) == 0
+    assert capsys.readouterr().out == "5 equal records; 0 differences.\n"
+
+
+def test_diff_refuses_file_that_is_no_export(files: tuple[str, str], tmp_path: Path) -> None:
+    (tmp_path / "bad").write_text("[]")
+    assert run(["orientdb", "diff", files[0], str(tmp_path / "bad")]) == MalformedExport.exit_code

@@ -1,0 +1,160 @@
+"""Tables and progress fit a terminal of 80 columns; `wide`, wider terminals and pipes show everything."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from quiesce.errors import Unavailable
+from quiesce.text import clock_ms
+from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.v1.drill_pb2 import DrillOutcome, DrillReport
+from quiesce.v1.node_pb2 import CheckpointPosition, Member, MemberList, NodeRole, NodeStatus, ServingState
+from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
+from quiesce.v1.retention_pb2 import RetentionDecision
+from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_tools.cli import main
+from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
+from quiesce_tools.cli.output import Output
+
+# As long as they become in practice.
+ERROR = "No node at 10.20.30.41:7101, 10.20.30.42:7101 answered within 30 s: connection refused. Check the address."
+NOW = clock_ms()
+HOURS = 3_600_000
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+class StubClient:
+    """Stands for a client: each method returns what the test has given for it."""
+
+    def __init__(self, **answers: Any) -> None:
+        self._answers = answers
+        self.cluster_id = "c" * 32
+
+    def __call__(self, *_: object, **__: object) -> StubClient:
+        return self
+
+    def __enter__(self) -> StubClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> Any:
+        answer = self._answers[name]
+        return answer if isinstance(answer, StubClient) else lambda *_, **__: answer
+
+
+def make_snapshot_summary(number: int, cluster: str = "a") -> SnapshotSummary:
+    return SnapshotSummary(
+        id=f"20261218T18305{number}Z-3fa9c1", cluster_id=cluster * 32, started_ms=NOW, ended_ms=NOW,
+        verified_ms=NOW - 30 * HOURS, records=10_000_000, pages=12_345, bytes_uploaded=9 << 30, policy="nightly",
+        complete=not number, databases=["world", "customers", "orders", "a", "b"], pinned="audit",
+        log_position=CheckpointPosition(time_ms=NOW),
+    )  # fmt: skip
+
+
+JOB = Job(
+    id="nightly-20261218T023000.000Z-0", state=JobState.JOB_STATE_CANCELLED, step="checkpoint", node_id=2,
+    started_ms=NOW - 5 * HOURS, error_reason="UNAVAILABLE", error_message=ERROR,
+)  # fmt: skip
+DRILL = DrillReport(
+    id="nightly-drill-20261218T023000.000Z-0", snapshot_id="20261218T183051Z-3fa9c1", records=10_000_000,
+    outcome=DrillOutcome.DRILL_OUTCOME_FAILED, started_ms=NOW - HOURS, ended_ms=NOW, error_message=ERROR,
+)  # fmt: skip
+POLICY = Policy(
+    spec=PolicySpec(
+        name="nightly", schedule=Schedule(cron="30 2 * * *", zone="Asia/Kolkata"), retention=RetentionRules(daily=30)
+    ),
+    next_ms=NOW, last_success_ms=NOW - 17 * HOURS, last_verified_ms=NOW - 30 * HOURS,
+)  # fmt: skip
+MEMBERS = [Member(node_id=node, address=f"10.20.30.4{node}:7101") for node in (1, 2)]
+STATUS = NodeStatus(
+    role=NodeRole.NODE_ROLE_FOLLOWER, serving=ServingState.SERVING_STATE_CATCHING_UP, commit_index=12_345_678,
+    version="0.1.0",
+)  # fmt: skip
+ADMIN = StubClient(
+    statuses=[(MEMBERS[0], STATUS), (MEMBERS[1], Unavailable(addresses="a:1", seconds=3, detail="no"))],
+    members=MemberList(members=MEMBERS),
+)
+DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW, keep=True, reasons=[ERROR])
+
+# Command, module, class that it uses, answers, and a text that must be complete except on a narrow terminal.
+COMMANDS = [
+    (["snapshots"], snapshots, "BlockingSnapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]}, "world, customers, orders"),
+    (["snapshots"], snapshots, "BlockingSnapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1, "b")]}, "bbbbbbbb"),
+    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "BlockingRetention", {"plan": [DECISION]}, ERROR),
+    (["jobs"], backup, "BlockingBackups", {"list": [JOB]}, ERROR),
+    (["drills"], drills, "BlockingDrills", {"list": [DRILL]}, ERROR),
+    (["policies"], policies, "BlockingPolicies", {"list": [POLICY]}, "+05:30"),
+    (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
+]  # fmt: skip
+EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answers", "text"), COMMANDS)
+
+
+def capture_output_lines(arguments: Sequence[str], out: io.StringIO) -> list[str]:
+    output = Output(out=out, err=io.StringIO())
+    main.cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)
+    return out.getvalue().splitlines()
+
+
+@EVERY_COMMAND
+def test_a_table_fits_80_columns(
+    arguments: list[str], module: Any, client: str, answers: Any, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, client, StubClient(**answers))
+    monkeypatch.setenv("COLUMNS", "80")
+    lines = capture_output_lines(arguments, Terminal())
+    assert len(lines) > 1
+    assert [line for line in lines if len(line) > 80] == []
+
+
+@EVERY_COMMAND
+def test_a_wide_terminal_and_a_pipe_show_whole_texts(
+    arguments: list[str], module: Any, client: str, answers: Any, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, client, StubClient(**answers))
+    monkeypatch.setenv("COLUMNS", "200")
+    assert text in "\n".join(capture_output_lines(arguments, Terminal()))
+    monkeypatch.setenv("COLUMNS", "80")
+    piped, wide = io.StringIO(), Terminal()
+    assert text in "\n".join(capture_output_lines(arguments, piped))
+    assert text in "\n".join(capture_output_lines([*arguments, "--output=wide"], wide))
+    assert len(wide.getvalue().split("\n")[0]) >= len(piped.getvalue().split("\n")[0])
+
+
+@pytest.mark.parametrize(("columns", "complete"), [("80", False), ("200", True)])
+def test_a_progress_bar_stays_on_one_line(columns: str, complete: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", columns)
+    terminal = Terminal()
+    with Output(out=io.StringIO(), err=terminal).show_progress("Snapshot", unit="pages") as progress:
+        for done in (1, 9_000_000):
+            progress.update(done, 10_000_000, reused=1_234_567, records=987_654_321, uploaded="123.4 GiB")
+    shown = terminal.getvalue()
+    assert "9,000,000/10,000,000 pages" in shown
+    assert ("uploaded 123.4 GiB" in shown) == complete
+    # Only the end of the bar is the end of a line.
+    assert shown.count("\n") == 1
+
+
+def test_no_color_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm-256color")
+
+    def colours() -> list[str]:
+        terminal = Terminal()
+        with Output(out=io.StringIO(), err=terminal).show_progress("Snapshot", total=10) as progress:
+            progress.update(5)
+        return re.findall(r"\x1b\[[0-9;]*3[0-9][0-9;]*m", terminal.getvalue())
+
+    assert colours()
+    monkeypatch.setenv("NO_COLOR", "1")
+    assert not colours()

@@ -1,0 +1,81 @@
+"""The rows of `quiesce.v1.Query`, and the parameters that its callers send."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any, cast
+
+import pytest
+
+from quiesce.client import AsyncClient
+from quiesce.errors import DeadlineExceeded, NotAuthenticated
+from quiesce.limits import HTTP_STATEMENTS
+from quiesce.records import RID, Document, RecordKind
+from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.v1.query_pb2 import CommandRequest, SelectRequest
+from quiesce_tools.web.query import QueryService, _decode_parameters, row_to_message
+from quiesce_tools.web.sessions import WebSessions
+
+
+def test_record_row_has_its_id_and_stored_body() -> None:
+    row = row_to_message(RecordRow(RID(6, 0), 2, Document({"@class": "Person", "paid": Decimal("1.50")})))
+    assert (row.id.cluster, row.id.position, row.version) == (6, 0, 2)
+    assert row.body == b'{"@class":"Person","paid":1.50,"@fieldTypes":"paid=c"}'
+    blob = row_to_message(RecordRow(RID(6, 1), 1, Document(value=b"\0"), RecordKind.BLOB))
+    assert (blob.kind, blob.body) == (RecordKind.BLOB, b"\0")
+
+
+def test_a_computed_row_may_have_any_names_and_records_in_it_are_links() -> None:
+    ada = RecordRow(RID(6, 0), 1, Document(name="Ada"))
+    row = row_to_message(ComputedRow({"max(a, b)": Decimal(1), "who": [ada], "@rid": RID(6, 0), "n": 1 << 40}))
+    assert not row.HasField("id")
+    assert row.body == (
+        b'{"max(a, b)":1,"who":["#6:0"],"@rid":"#6:0","n":1099511627776,"@fieldTypes":"who=z,@rid=x,n=l"}'
+    )
+
+
+class FakeServicerContext:
+    """A call with metadata."""
+
+    def __init__(self, **metadata: str) -> None:
+        self._metadata = tuple(metadata.items())
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return self._metadata
+
+
+@pytest.mark.parametrize(
+    "sent", [{}, {"authorization": "Bearer "}, {"authorization": "Bearer  "}, {"authorization": "x"}]
+)
+async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
+    sent: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quiesce_tools.web.query.resolve_credentials", lambda _: object())
+    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1"))
+    with pytest.raises(NotAuthenticated):
+        await service.Command(CommandRequest(), cast("Any", FakeServicerContext(authorization=sent)))
+
+
+async def test_query_times_out_and_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slow(*_: object) -> AsyncGenerator[Row, None]:
+        yield ComputedRow({"n": 1})
+        await asyncio.sleep(60)
+
+    monkeypatch.setattr(AsyncClient, "query", slow)
+    monkeypatch.setattr("quiesce_tools.web.query.HTTP_STATEMENT_S", 0.05)
+    monkeypatch.setattr("quiesce_tools.web.query.resolve_credentials", lambda _: None)
+    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1"))
+    for _ in range(HTTP_STATEMENTS + 1):
+        with pytest.raises(DeadlineExceeded):
+            async for _ in service.Select(SelectRequest(), cast("Any", FakeServicerContext())):
+                pass
+
+
+def test_parameters_are_a_list_or_an_object_with_types() -> None:
+    assert _decode_parameters(b"") == ([], {})
+    assert _decode_parameters(b' [1, "#6:0"]') == ([1, RID(6, 0)], {})
+    at = datetime(2025, 12, 24, tzinfo=UTC)
+    assert _decode_parameters(b'{"at": 1766534400000, "@fieldTypes": "at=t"}') == ([], {"at": at})
