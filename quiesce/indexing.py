@@ -431,7 +431,7 @@ MAX_ENTRIES_BYTES = 16 << 20
 def estimate_index_entries(
     index: IndexPlan, values: tuple[Any, ...], index_by_name: Mapping[str, int]
 ) -> tuple[int, int]:
-    """Return the number of keys that `build_index_entries` makes, and their least size in bytes. No key is made for this.
+    """Return the number of keys that `build_index_entries` makes, and their least size in bytes. It makes no key.
 
     Items that a list repeats count each time. The result is (0, 0) if `build_index_entries` refuses the record at once.
     """

@@ -1,4 +1,4 @@
-"""Writes docs/rights.md from proto/ and quiesce_core/server/access.py. With --check, only checks if the file is up to date."""
+"""Writes docs/rights.md from proto/ and quiesce_core/server/access.py. --check only compares the file."""
 
 import importlib
 import pkgutil

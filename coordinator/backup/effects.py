@@ -167,7 +167,7 @@ class Abort(BackupEffect):
 
 @dataclass(frozen=True, slots=True)
 class EffectResponse:
-    """An effect has finished. `SnapshotProgressed`, `CheckpointRead` and `ImpactReported` arrive while it still runs."""
+    """An effect has finished. `SnapshotProgressed`, `CheckpointRead` and `ImpactReported` arrive while it runs."""
 
     request_id: int
 

@@ -139,7 +139,7 @@ class LineageChecker:
         )
 
     async def confirm_new_history(self, location: str, threads: RepositoryThreads, *, dry_run: bool) -> list[Manifest]:
-        """Accept the snapshots that `check_history_conflicts` refuses as another history, and return them. They are not changed."""
+        """Accept and return the snapshots that `check_history_conflicts` refuses. They are not changed."""
         lineage, conflicts = await self._find_repository_conflicts(location, threads)
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}

@@ -381,7 +381,10 @@ def compare_replicas(
     if checksum and checksum != majority_checksum:
         refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(checksums, majority_checksum))
     elif only_base_agrees:
-        detail = f"{_format_digests_by_node(content_ids, content_id)}; nodes of version 0.2.0 may share a wrong base, so upgrade them"
+        detail = (
+            f"{_format_digests_by_node(content_ids, content_id)}; "
+            "nodes of version 0.2.0 may share a wrong base, so upgrade them"
+        )
         refusal = ReplicaDiverged(node_id=node_id, detail=detail)
     elif content_id != majority_id:
         refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
@@ -393,7 +396,7 @@ def compare_replicas(
 
 
 def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) -> str | None:
-    """Return the digest that more than half of the nodes have, or None. The nodes in `excluded_nodes` are not counted."""
+    """Return the digest that more than half of the nodes have, or None. `excluded_nodes` are not counted."""
     votes = Counter(digest for node, digest in digests.items() if node not in excluded_nodes)
     return next((digest for digest, count in votes.items() if 2 * count > votes.total()), None)
 
@@ -401,7 +404,8 @@ def _find_majority_digest(digests: Mapping[int, str], excluded_nodes: Set[int]) 
 def _describe_differences(kind: str, digests: Mapping[int, str], majority_digest: str | None) -> dict[int, str]:
     """Return a text for each node whose digest is not the right one."""
     return {
-        node: f"its {kind} at the log position is {_shorten_digest(digest)}, and that of the majority {_shorten_digest(majority_digest)}"
+        node: f"its {kind} at the log position is {_shorten_digest(digest)}, "
+        f"and that of the majority {_shorten_digest(majority_digest)}"
         for node, digest in digests.items()
         if majority_digest is not None and digest != majority_digest
     }

@@ -144,7 +144,7 @@ class BackupRunner:
             await asyncio.gather(machine_task, return_exceptions=True)
 
     async def wait_end_recorded(self, timeout_s: float) -> None:
-        """Wait `timeout_s` seconds at most until the end is recorded. Set `detach_error` if another coordinator has the job."""
+        """Wait `timeout_s` at most until the end is recorded. Set `detach_error` if another coordinator has the job."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.recorder.wait_final_state_written()

@@ -218,7 +218,7 @@ class RestoreDrills:
         return [*local_drills.values(), *recorded][: min(limit or MAX_HISTORY, MAX_HISTORY)]
 
     async def _end_orphaned_drills(self, entries: Sequence[StoredDocument[Drill]], *, include_own: bool) -> None:
-        """End drills whose coordinator is gone. `include_own`: also drills that this coordinator left before its restart."""
+        """End drills whose coordinator is gone. With `include_own`, also this coordinator's from before its restart."""
         now_ms = self._clock().unix_ms
         for entry in entries:
             drill = entry.value

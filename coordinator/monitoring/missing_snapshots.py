@@ -133,7 +133,7 @@ class MissingSnapshotMonitor:
         return {entry.value.location: entry for entry in await self._store.load_all()}
 
     def list_missing(self, location: str, present_ids: Collection[str]) -> list[SnapshotSummary]:
-        """Return the missing snapshots of a repository, except for those in `present_ids`, without asking the cluster."""
+        """Return the missing snapshots of a repository, except `present_ids`, without asking the cluster."""
         return [
             SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, since_ms))
             for snapshot_id, since_ms in self._missing.get(location, {}).items()

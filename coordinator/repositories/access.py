@@ -338,7 +338,7 @@ class Repositories:
     async def verify_snapshot(
         self, location: str, snapshot_id: str, on_progress: Callable[[VerifyProgress], None]
     ) -> None:
-        """Check every object of a snapshot. `on_progress` is called on the working thread, and may raise an error to stop.
+        """Check every object of a snapshot. `on_progress` runs on the working thread, and may raise an error to stop.
 
         Raises:
             DamagedObject: the first damaged object.

@@ -450,7 +450,10 @@ class BackupPolicy:
                 case CancelRun(reason):
                     text = f"the current {kind} is cancelled: {reason}"
                 case RaiseAlarm(moment_ms, failures):
-                    text = f"ALARM: {failures} failed in a row, the last one is the {kind} of {format_local_time(moment_ms)}"
+                    text = (
+                        f"ALARM: {failures} failed in a row, "
+                        f"the last one is the {kind} of {format_local_time(moment_ms)}"
+                    )
             policy = policy.with_event(now_ms, text)
         return policy
 

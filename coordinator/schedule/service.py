@@ -275,7 +275,8 @@ class PoliciesService(PoliciesServicer):
                     f"repository `{repository or DEFAULT_REPOSITORY}` locks it for {format_amount(days, 'days')}"
                 )
                 message.warnings.append(
-                    f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, an attacker could delete it"
+                    f"this policy can keep a snapshot {retention_text}, but {lock_text}. After that, "
+                    "an attacker could delete it"
                 )
         return message
 

@@ -201,7 +201,7 @@ class Copier:
     async def _check_source_and_target(
         self, source: str, target: str, *, is_first_copy: bool
     ) -> tuple[Protection, Protection]:
-        """Check both repositories, and return their protection. The `is_first_copy` copy to a new address creates the target.
+        """Check both repositories, and return their protection. The first copy to a new address creates the target.
 
         Raises:
             RepositoryUnusable: a repository is missing or has changed, or the target is less protected than the source.

@@ -251,7 +251,7 @@ async def run_while_leading(
     leader_loops: Sequence[Callable[[], Coroutine[Any, Any, None]]],
     on_lost: Callable[[], Awaitable[None]],
 ) -> None:
-    """Start `leader_loops` when this coordinator becomes the leader. When it no longer is, cancel them and call `on_lost`.
+    """Run `leader_loops` while this coordinator is the leader. Afterwards, cancel them and call `on_lost`.
 
     The tasks end only by cancellation. Their errors are raised here, because an unexpected error must end the daemon.
     """

@@ -79,7 +79,8 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
         # The node has lost entries that it acknowledged, and the leader relies on them.
         raise NodeIdTaken(
             node_id=config.node_id,
-            detail=f"the node at {own_member.address} was already part of the cluster, but {config.data} has no data of it. "
+            detail=f"the node at {own_member.address} was already part of the cluster, "
+            f"but {config.data} has no data of it. "
             f"If its data is lost, remove it: quiesce nodes remove {config.node_id}",
         )
     addresses = {
@@ -90,7 +91,8 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if added_address != config.advertise:
         raise InvalidConfiguration(
             detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added_address}. "
-            f"Start it with --advertise {added_address}, or run: quiesce nodes address {config.node_id}={config.advertise}"
+            f"Start it with --advertise {added_address}, or run: "
+            f"quiesce nodes address {config.node_id}={config.advertise}"
         )
     return NodeIdentity.from_lineage(config.node_id, lineage, addresses)
 

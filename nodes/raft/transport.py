@@ -81,7 +81,7 @@ class FrameReader:
     async def read_frame(
         self, max_bytes: int = MESSAGE_BYTES, large_frame_slots: asyncio.Semaphore | None = None
     ) -> tuple[int, bytes]:
-        """Return the kind and the payload of the next frame. To receive a large frame needs a place of `large_frame_slots`.
+        """Return the kind and the payload of the next frame. A large frame needs one of `large_frame_slots`.
 
         Raises:
             EOFError, OSError: the connection has ended.
@@ -441,7 +441,7 @@ class PeerServer:
             writer.transport.abort()
 
     def _find_handler(self, call: IncomingCall) -> PeerHandler:
-        """Return what answers a call. Raises the error of `check_caller_certificate`, or Unavailable: this node does not."""
+        """Return the handler of a call. Raises the error of `check_caller_certificate`, or Unavailable."""
         call.check_caller_certificate()
         handler = self._handlers.get(call.caller.method)
         if handler is None:

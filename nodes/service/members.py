@@ -267,7 +267,8 @@ class ClusterMembers:
             # Only the whole wait proves that a node is dead.
             if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
                 raise MembershipChangeRefused(
-                    detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, or give the new node another address"
+                    detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, "
+                    "or give the new node another address"
                 )
             check_voter_removal(old_node.node_id, self._list_voters_after(change), progress, require_spare=False)
 

@@ -282,7 +282,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     async def _wait_until_drainable(
         self, node_id: int, timeout_s: float, *, moving_epoch: int = 0, keep_serving: bool
     ) -> None:
-        """Check that a node can get the lease. `moving_epoch` is the epoch of a lease that will move to it from another node.
+        """Check that a node can get the lease. `moving_epoch` is the epoch of a lease that another node passes to it.
 
         A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.
         """

@@ -354,7 +354,7 @@ def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> 
 def check_voter_removal(
     node_id: int, voters_after: Iterable[int], progress: Mapping[int, MemberProgress], *, require_spare: bool
 ) -> None:
-    """Check that the cluster can do without a voter: a majority of the others answers, and with `require_spare` one more.
+    """Check that a majority answers without this voter, and with `require_spare` one more node.
 
     Raises:
         MembershipChangeRefused: too few of the remaining voters answer.

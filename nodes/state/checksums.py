@@ -1,4 +1,4 @@
-"""Computes the first rolling checksums of a store, in steps. From then on each write updates them: see `WriteSet.commit`.
+"""Computes the first rolling checksums of a store, in steps. Then each write updates them: see `WriteSet.commit`.
 
 The steps go from the last record to the first. So they end, however many records are added meanwhile. See
 docs/decisions/0084-rolling-checksums.md.
@@ -30,7 +30,7 @@ def compute_checksums_step(working: WorkingState, request: ComputeChecksums) -> 
 def _read_records_backwards(
     engine: Engine, end_key: bytes, limits: ComputeChecksums
 ) -> tuple[dict[bytes, bytes | None], bytes]:
-    """Return the last records before the key `end_key`, and the lowest of their keys. The key is empty if none are left."""
+    """Return the last records before `end_key`, and the lowest of their keys. The key is empty if none are left."""
     records: dict[bytes, bytes | None] = {}
     records_left, bytes_left = limits.records, limits.bytes
     rows = engine.open_iterator_at_end(RECORDS, end_key)

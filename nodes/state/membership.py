@@ -108,7 +108,8 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
             raise NodeIdTaken(node_id=node.node_id, detail=f"the member at {other.address} has this id")
     if len(membership.nodes) >= MAX_NODES:
         raise MembershipChangeRefused(
-            detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, and this one has {len(membership.nodes)}"
+            detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, "
+            f"and this one has {len(membership.nodes)}"
         )
     return _build_membership((*membership.nodes, node), membership.removed)
 

@@ -142,7 +142,7 @@ class SnapshotReader:
             yield cluster, page, keys.STAMP.unpack(value)[0]
 
     def iter_occupied_pages(self, database_id: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the same as `iter_page_stamps` for every page that has records, even without a stamp. Its stamp is 0 then."""
+        """Yield the same as `iter_page_stamps` for every page that has records. A missing stamp is 0."""
         begin, end = keys.get_database_range(database_id)
         rows = self._engine.open_iterator(RECORDS, end)
         with self._engine.translate_errors("reading"):

@@ -298,7 +298,7 @@ def find_irregular_key_owners(
     on_read: Callable[[int], None],
     find_corrections: Callable[[Iterable[bytes]], dict[bytes, bytes | None]],
 ) -> Iterator[tuple[tuple[int, int], KeyOwner]]:
-    """Yield the keys of a DICTIONARY index that `fill_new_index` would give to another record, with their actual owners.
+    """Yield the keys of a DICTIONARY index that `fill_new_index` would give to another record, with their owners.
 
     `fill_new_index` gives a key to the highest record id, but writes give it to the last writer. There is one item for
     each key of a record whose owner is a lower id, or none. It begins with the record cluster and the page of that

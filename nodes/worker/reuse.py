@@ -31,7 +31,7 @@ def find_reusable_content(
     warn: Callable[[str], None],
     excluded_names: Collection[str] = frozenset(),
 ) -> ReusableContent:
-    """Return the content that a snapshot of the databases `database_names` may reuse, except the objects in `excluded_names`.
+    """Return the content that a snapshot of `database_names` may reuse, except the objects in `excluded_names`.
 
     This is the base (see `find_base_snapshot`) and packs without a manifest.
     """

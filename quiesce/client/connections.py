@@ -216,7 +216,7 @@ async def read_stream(
     metadata: Metadata = (),
     credentials: Credentials | None = None,
 ) -> AsyncGenerator[Response, None]:
-    """Send a request and yield the answers. The first one may take `first_timeout_s` seconds, each further one `idle_timeout_s`.
+    """Send a request and yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`.
 
     Without `credentials`, the call presents those of this process.
 

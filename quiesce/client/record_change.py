@@ -18,7 +18,7 @@ _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
 
 
 class RecordChange:
-    """One call of `AsyncClient.change`. The caller repeats `read_document`, the function and `write_if_unchanged` until `record` is set.
+    """One call of `AsyncClient.change`: it repeats read, function and conditional write until `record` is set.
 
     The function is called by the caller, because a blocking client calls it in another thread than its own requests.
     """
@@ -82,7 +82,8 @@ class RecordChange:
             return
         if not isinstance(new_fields, Mapping):
             raise InvalidRequest(
-                detail=f"`function` must return a dict with all fields, or None, not {arguments.describe_value(new_fields)}"
+                detail=f"`function` must return a dict with all fields, or None, "
+                f"not {arguments.describe_value(new_fields)}"
             )
         if "@class" in self._base_record:
             new_fields = {"@class": self._base_record["@class"], **new_fields}

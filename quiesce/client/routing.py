@@ -1,4 +1,4 @@
-"""Chooses the node for each call. This is a pure core: `handle_event` receives events, and `choose_node` returns a node.
+"""Chooses the node for each call. A pure core: `handle_event` receives events, and `choose_node` returns a node.
 
 It stores the members, the last reported leader, and which nodes failed or are drained. Times are seconds of a monotonic
 clock, passed in by the caller.

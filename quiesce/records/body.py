@@ -58,7 +58,7 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
 
 
 def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
-    """Do the same as `validate_and_read_class`, and also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
+    """Like `validate_and_read_class`, but also check OrientDB's reserved keys, such as `@rid` and `@fieldTypes`.
 
     Only new bodies are checked in this way. Older versions stored bodies that fail this check.
 
@@ -72,7 +72,7 @@ def validate_strictly_and_read_class(body: bytes, where: str) -> str | None:
 
 
 def make_field_reader(fields: Sequence[str]) -> FieldReader:
-    """Return a function that reads the given top-level fields of a body. `validate_and_read_class` must have accepted the body.
+    """Return a function that reads these top-level fields of a body that `validate_and_read_class` has accepted.
 
     Numbers with a fraction or an exponent are returned as Decimal, with all their digits. The function raises
     InvalidDocument.

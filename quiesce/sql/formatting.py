@@ -109,7 +109,10 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
             return f"{quote_identifier(name)}({', '.join(map(format_expression, arguments))})", _POSTFIX
         case MethodCall(base, name, arguments):
             return (
-                f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}({', '.join(map(format_expression, arguments))})",
+                (
+                    f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}"
+                    f"({', '.join(map(format_expression, arguments))})"
+                ),
                 _POSTFIX,
             )
         case Subquery(select):
@@ -126,7 +129,10 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
             return f"{_format_operand(left, _SUM)} {comparator} {_format_operand(right, _SUM)}", _COMPARISON
         case Between(operand, low, high):
             return (
-                f"{_format_operand(operand, _SUM)} BETWEEN {_format_operand(low, _SUM)} AND {_format_operand(high, _SUM)}",
+                (
+                    f"{_format_operand(operand, _SUM)} BETWEEN {_format_operand(low, _SUM)} AND "
+                    f"{_format_operand(high, _SUM)}"
+                ),
                 _COMPARISON,
             )
         case IsNull(operand, negated):

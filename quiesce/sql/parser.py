@@ -93,7 +93,8 @@ _TOKEN_DESCRIPTIONS = {
     "ASSIGN": "",
     "$END": "the end",
 }
-_PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",", "DOT": ".",
+_PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",",
+    "DOT": ".",
           "EQUAL": "=", "COLON": ":"}  # fmt: skip
 _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)

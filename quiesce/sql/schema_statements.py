@@ -225,7 +225,8 @@ def _plan_drop_class(statement: DropClass, catalog: Catalog) -> list[SchemaChang
         for parent, element_kind in (("V", "vertices"), ("E", "edges")):
             if catalog.is_subclass(definition.name, parent):
                 raise UnfitValue(
-                    detail=f"class `{definition.name}` holds {element_kind}, to which links would be left: delete them first, "
+                    detail=f"class `{definition.name}` holds {element_kind}, to which links would be left: "
+                    "delete them first, "
                     "or say UNSAFE"
                 )
     return [SchemaChange(drop_class=definition.name)]

@@ -138,7 +138,7 @@ def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
 
 
 def _make_statement_rule(node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
-    """Return a method that builds a statement. `leading_fields` are its first fields, if they do not come from the text."""
+    """Return a method that builds a statement. `leading_fields` are first fields that do not come from the text."""
     return lambda _, *children: _build_node(node_type, *leading_fields, *children)
 
 

@@ -1,4 +1,4 @@
-"""Becomes another program that is killed when its parent ends: `python -I -S parent_death.py PARENT-PID PROGRAM ARGUMENT…`.
+"""Runs a program that is killed when its parent ends: `python -I -S parent_death.py PARENT-PID PROGRAM ARGUMENT…`.
 
 This is a separate program, because code between fork and exec can hang in a process with threads, such as those of
 gRPC.

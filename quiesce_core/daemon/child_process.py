@@ -26,7 +26,7 @@ _INHERITED_VARIABLES = frozenset((KEY_FILE_VARIABLE, PLAIN_VARIABLE, "QUIESCE_CE
 
 
 class ChildCommand:
-    """A running command. `log_path` receives its standard error, and its standard output unless `read_lines` reads it."""
+    """A running command. `log_path` receives its standard error, and any output that `read_lines` does not read."""
 
     def __init__(self, process: asyncio.subprocess.Process, log_path: Path) -> None:
         self._process = process
@@ -36,7 +36,7 @@ class ChildCommand:
     async def start(
         cls, arguments: Sequence[str], *, directory: Path, log_path: Path, capture_stdout: bool = False
     ) -> ChildCommand:
-        """Start `quiesce ARGUMENTS` with `directory` for its temporary files. With `capture_stdout`, `read_lines` returns its output.
+        """Start `quiesce ARGUMENTS` with its temporary files in `directory`. `read_lines` needs `capture_stdout`.
 
         Raises:
             OSError: the process cannot be started.

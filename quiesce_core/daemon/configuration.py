@@ -176,7 +176,8 @@ SECURITY_KEYS = (
         "certificates", parse_optional_directory, "",
         "Directory with ca.crt, tls.crt and tls.key (default: QUIESCE_CERTIFICATES).", "DIR",
     ),
-    ConfigKey("insecure", parse_boolean, False, "Without certificates, let other machines connect. They have all rights.", FLAG),
+    ConfigKey("insecure", parse_boolean, False,
+        "Without certificates, let other machines connect. They have all rights.", FLAG),
 )  # fmt: skip
 
 

@@ -215,7 +215,7 @@ def notify_systemd(state: str) -> None:
 def report_ready_to_systemd(
     check_progress: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0),
 ) -> Iterator[None]:
-    """Report that the daemon is ready. Until the end of the block, reset the watchdog each time `check_progress` returns.
+    """Report that the daemon is ready. Within the block, reset the watchdog each time `check_progress` returns.
 
     If `check_progress` does not return, or the event loop hangs, systemd ends the process and starts it again.
     """

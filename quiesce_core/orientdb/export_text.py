@@ -148,7 +148,7 @@ class ExportLayout:
         return {cluster.id: cluster.name for cluster in sorted(selected_clusters, key=lambda cluster: cluster.id)}
 
     def count_omitted_records(self, written_by_cluster: Mapping[int, int]) -> dict[str, int]:
-        """Return the number of missing records by record cluster. `written_by_cluster`: the records in the file, by id."""
+        """Return the number of missing records by record cluster. `written_by_cluster` counts those in the file."""
         missing = {
             cluster.name: cluster.records - written_by_cluster.get(cluster.id, 0) for cluster in self._database.clusters
         }

@@ -125,7 +125,7 @@ def _complete_index_definition(
 
 
 class DuplicateKeyFinder:
-    """Finds duplicate keys in two passes. First call `add_record_keys` for all records. If `duplicate_count` is not 0, `find_key_conflicts` finds them.
+    """Finds duplicate keys in two passes: `add_record_keys`, then `find_key_conflicts` if `duplicate_count` is not 0.
 
     Args (of the constructor):
         cluster_indexes: the indexes of each record cluster, by its id in the file.

@@ -134,7 +134,8 @@ def _collect_report_notes(converter: RecordConverter) -> list[str]:
         )
     if dates.unconverted_count:
         notes.append(
-            f"{format_amount(dates.unconverted_count, 'texts')} kept as text, although a date is possible: {', '.join(dates.unconverted_paths)}"
+            f"{format_amount(dates.unconverted_count, 'texts')} kept as text, although a date is possible: "
+            f"{', '.join(dates.unconverted_paths)}"
         )
     return notes
 

@@ -144,7 +144,8 @@ class DatabaseMerge:
                 continue
             if existing_properties[prop.name].type.upper() != prop.type.upper():
                 conflicts.append(
-                    f"{existing_class.name}.{prop.name} is {existing_properties[prop.name].type} there and {prop.type} in the file"
+                    f"{existing_class.name}.{prop.name} is {existing_properties[prop.name].type} there and "
+                    f"{prop.type} in the file"
                 )
             elif existing_properties[prop.name] != prop:
                 harmless_differences.append(f"{existing_class.name}.{prop.name}")

@@ -265,7 +265,8 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
             if broken_rids:
                 survey.preserved["brokenRids"] = msgspec.json.encode(broken_rids)
                 survey.notes.append(
-                    f"{format_amount(len(broken_rids), 'records')} broken before the export: {', '.join(broken_rids[:5])}"
+                    f"{format_amount(len(broken_rids), 'records')} broken before the export: "
+                    f"{', '.join(broken_rids[:5])}"
                 )
         case "manualIndexes":
             survey.preserved["manualIndexes"] = _normalize_json(section.text)

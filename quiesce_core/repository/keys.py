@@ -75,7 +75,8 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
     if not keys and needs_encryption(location):
         raise InvalidRequest(
             detail=f"{KEY_FILE_VARIABLE} is set, so the repository must be encrypted. Run "
-            f"`{format_init_command(location, protection)}`. For a plain one, set {PLAIN_VARIABLE}={shlex.quote(str(location))}"
+            f"`{format_init_command(location, protection)}`. For a plain one, "
+            f"set {PLAIN_VARIABLE}={shlex.quote(str(location))}"
         )
     objects = open_store(location)
     exists_error = RepositoryUnusable(repository=objects.location, detail="there is a repository already")

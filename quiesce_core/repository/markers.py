@@ -219,7 +219,7 @@ def read_damaged_objects(objects: ObjectStore) -> set[str]:
 def update_damaged_objects(
     objects: ObjectStore, damaged_names: Collection[str], intact_names: Collection[str], now_ms: int
 ) -> None:
-    """Record that the objects in `damaged_names` are damaged, and that those in `intact_names` are not, or are no longer needed."""
+    """Record that `damaged_names` are damaged, and that `intact_names` are intact or no longer needed."""
     store = MarkerStore(objects, DamagedPacks, storage.DAMAGED)
     # Read the names first. So a note that another process writes now is not lost.
     old_markers, old_damaged = store.list_names(), read_damaged_objects(objects)

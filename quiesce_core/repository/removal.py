@@ -29,7 +29,7 @@ from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 @dataclass(frozen=True, slots=True)
 class RemovalContext:
-    """The state of a repository before a snapshot is removed. Snapshots that are also being removed are not in `remaining`.
+    """The state of a repository before a snapshot is removed. `remaining` omits other snapshots under removal.
 
     `target` is the manifest of the snapshot; None if it cannot be read.
     """

@@ -391,7 +391,7 @@ class Repository:
             raise self.build_damage_error(name, error) from error
 
     def put_table(self, table: PageTable, excluded_names: Collection[str] = ()) -> tuple[str, int]:
-        """Store a page table, and return its digest and length. If its name is in `excluded_names`, it gets another name.
+        """Store a page table, and return its digest and length. It never gets one of `excluded_names`.
 
         Raises:
             RepositoryFull: there is not enough free space.
@@ -539,7 +539,7 @@ def find_unusable_object(repository: Repository, manifest: Manifest) -> str | No
 
 
 def find_missing_object(repository: Repository, manifest: Manifest, pack_sizes: dict[str, int]) -> str | None:
-    """Return an object of a snapshot that is missing or has a wrong length. `pack_sizes` are the lengths of all packs."""
+    """Return an object of a snapshot that is missing or has a wrong length. `pack_sizes` covers all packs."""
     table_name = storage.format_table_name(manifest.table.digest)
     try:
         if repository.objects.get_size(table_name) != manifest.table.size:

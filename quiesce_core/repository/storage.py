@@ -488,7 +488,7 @@ def parse_pack_name(name: str) -> str | None:
 
 
 def format_drill_name(snapshot_id: str, end_timestamp: str, drill_id: str) -> str:
-    """Return the name of a drill record. It begins with `end_timestamp`, so the names of a snapshot's records sort by time."""
+    """Return the name of a drill record. It begins with `end_timestamp`, so a snapshot's records sort by time."""
     return f"{DRILLS}/{snapshot_id}/{end_timestamp}-{drill_id}{_DRILL_SUFFIX}"
 
 

@@ -533,7 +533,10 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
     ]
     if changed and index_names:
         parts = ", ".join(part.replace("_", " ") for part in changed)
-        return f"the indexes {', '.join(index_names)} go by the {parts} of property `{new_property.name}`; drop those first"
+        return (
+            f"the indexes {', '.join(index_names)} go by the {parts} of property `{new_property.name}`; "
+            "drop those first"
+        )
     return ""
 
 
@@ -581,7 +584,7 @@ def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
 def _find_inheritance_problem(
     classes: Mapping[str, ClassDefinition], name: str, ancestors_by_class: dict[str, set[str]]
 ) -> str:
-    """Return an error in a class or its super-classes. Store the names of all its super-classes in `ancestors_by_class`."""
+    """Return an error in a class or its super-classes. Store the names of its super-classes in `ancestors_by_class`."""
     open_classes: set[str] = set()
     # Use an explicit stack: a chain of super-classes may exceed the recursion limit of the interpreter.
     stack = [(name, False)]

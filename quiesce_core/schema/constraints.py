@@ -94,7 +94,10 @@ def find_bound_problem(
             is_new(attribute)
             and _parse_bound(to_upper_case(property_definition.type), getattr(property_definition, attribute)) is None
         ):
-            return f"{attribute} `{getattr(property_definition, attribute)}` is not a bound for type {property_definition.type}"
+            return (
+                f"{attribute} `{getattr(property_definition, attribute)}` is not a bound for type "
+                f"{property_definition.type}"
+            )
     if is_new("regexp"):
         try:
             compile_pattern(property_definition.regexp)

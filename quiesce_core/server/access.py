@@ -283,7 +283,7 @@ class Authorizer:
 
 
 class UserStream:
-    """Context manager for the stream of a user. If the user loses the right, it raises the error of `authorize_call`."""
+    """Context manager for a user's stream. If the user loses the right, it raises the error of `authorize_call`."""
 
     def __init__(self, access: MethodAccess, context: Context, caller: Caller, streams: set[UserStream]) -> None:
         self._access = access

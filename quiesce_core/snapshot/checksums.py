@@ -68,4 +68,6 @@ def describe_differences(computed: Tallies, expected: Tallies) -> Iterator[str]:
         if computed_tally.records != expected_tally.records:
             yield f"{subject} has {computed_tally.records:,} records instead of {expected_tally.records:,}"
         elif expected_tally.checksum and computed_tally.checksum != expected_tally.checksum:
-            yield f"{subject} has the checksum {computed_tally.checksum.hex()} instead of {expected_tally.checksum.hex()}"
+            yield (
+                f"{subject} has the checksum {computed_tally.checksum.hex()} instead of {expected_tally.checksum.hex()}"
+            )

@@ -131,7 +131,7 @@ def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
 def _format_history_choices(
     manifests: Sequence[Manifest], current_manifests: Sequence[Manifest], abandoned_ids: Collection[str]
 ) -> str:
-    """Return what a user can type to get the newest snapshot of each history. `current_manifests` is in the order of the logs."""
+    """Return what a user can type to get the newest snapshot of each history. `current_manifests` is in log order."""
     reused_ids, choices = _find_reused_cluster_ids(current_manifests), []
     for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
         name = Lineage.from_manifest(last).name
@@ -145,6 +145,7 @@ def _format_history_choices(
             choices.append(f"--cluster-id {selector} (cluster {name}, newest snapshot {last.snapshot_id})")
     if abandoned_manifests := [manifest for manifest in manifests if manifest.snapshot_id in abandoned_ids]:
         choices.append(
-            f"snapshot {max(abandoned_manifests, key=_get_log_order_key).snapshot_id} (its cluster was set back after it)"
+            f"snapshot {max(abandoned_manifests, key=_get_log_order_key).snapshot_id} (its cluster was set back "
+            "after it)"
         )
     return ", or ".join(choices)

@@ -188,7 +188,7 @@ class WebServer:
         self._pool = ThreadPoolExecutor(HTTP_STATEMENTS, "quiesce-statement")
 
     async def log_in(self, user: str, password: str, cleanup: contextlib.ExitStack) -> AsyncClient | None:
-        """Return the client for the requests of a user, or None if the password is wrong. `cleanup`: see `_route_request`.
+        """Return the client of a user, or None if the password is wrong. `_route_request` explains `cleanup`.
 
         A cluster without certificates has no users. Then every name is accepted, and all sessions share one client.
         """

@@ -306,7 +306,9 @@ self._applier.install_checkpoint(directory, lambda: self._post(finish_installati
         kill="pytest tests/unit/nodes/service/test_members.py",
         where="nodes.service.members:ClusterMembers._check_removal",
         changes={
-            "is_last_attempt and not (change.remove in progress and progress[change.remove].active)": "change.remove in progress"
+            "is_last_attempt and not (change.remove in progress and progress[change.remove].active)": (
+                "change.remove in progress"
+            )
         },
     ),
     Mutant(
@@ -953,7 +955,8 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
     Mutant(
         "manual-runs-replace-scheduled-snapshots",
         breaks="retention: a manual run after a mistake deletes the good snapshot of the day",
-        kill="pytest tests/unit/coordinator/retention/test_retention.py -k 'a_manual_run or manual_runs_stay or manual_runs_change'",
+        kill="pytest tests/unit/coordinator/retention/test_retention.py -k 'a_manual_run or manual_runs_stay or "
+        "manual_runs_change'",
         where="coordinator.retention.planning:_apply_rules",
         changes={"not snapshot.manual": "True"},
     ),
@@ -1275,7 +1278,9 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         where="nodes.levels:compute_next_level",
         changes={
             "not supported_levels.keys() >= set(member_ids)": "False",
-            "min(supported_levels[node] for node in member_ids)": "min(supported_levels.get(node, 9) for node in member_ids)",
+            "min(supported_levels[node] for node in member_ids)": (
+                "min(supported_levels.get(node, 9) for node in member_ids)"
+            ),
         },
     ),
     Mutant(

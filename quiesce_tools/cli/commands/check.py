@@ -129,7 +129,8 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
     if result.extent is not None:
         lines.append(f"Content id: {result.extent.content_id}.")
         lines += [
-            f"  {database.name}: {format_amount(database.records, 'records')}, {format_amount(database.links, 'resolved links')}, "
+            f"  {database.name}: {format_amount(database.records, 'records')}, "
+            f"{format_amount(database.links, 'resolved links')}, "
             f"{database.dangling_links:,} dangling."
             for database in result.extent.databases
         ]

@@ -105,7 +105,8 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
     with BlockingDrills(coordinator, timeout_s=TIMEOUT_S) as drills:
         reports = drills.list(limit=limit)
     rows = [
-        [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms), _format_drill_duration(report), report.records, report.id,
+        [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),
+            _format_drill_duration(report), report.records, report.id,
          report.error_message or "-"]
         for report in reports
     ]  # fmt: skip

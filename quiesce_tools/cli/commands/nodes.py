@@ -328,7 +328,8 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
         {"node_id": node_id, "members": remaining_ids, "removed": list(member_list.removed_node_ids)},
-        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, it stops by "
+        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, "
+        "it stops by "
         "itself. Delete its data directory.",
     )
 

@@ -78,7 +78,10 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         "differences": differences.count,
         "by_what": differences.counts_by_kind,
     }
-    text = f"{format_amount(differences.equal_records, 'equal records')}; {format_amount(differences.count, 'differences')}"
+    text = (
+        f"{format_amount(differences.equal_records, 'equal records')}; "
+        f"{format_amount(differences.count, 'differences')}"
+    )
     if differences.count > printed_count:
         text += f", {printed_count:,} of them shown"
     output.print_result(json_form, f"{text}.")

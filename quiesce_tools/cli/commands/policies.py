@@ -120,7 +120,7 @@ def retention_decision_to_json(decision: RetentionDecision) -> dict[str, Any]:
 
 
 def _add_policy_options(function: Callable[..., None]) -> Any:
-    """Add the options that `create_policy` and `update_policy` share. They have no defaults here: the coordinator sets them."""
+    """Add the options that `create` and `update` share. They have no defaults here: the coordinator sets them."""
     decorated: Any = add_keep_options(coordinator_option(pass_output(function)))
     options = [
         click.option("--cron", metavar="EXPRESSION", help="Schedule, such as '30 2 * * *' or @daily."),
@@ -161,7 +161,8 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
             "--latency-budget", type=LATENCY_BUDGET, help="Slow down if the p99 latency of client calls exceeds this."
         ),
         click.option("--lease", type=DURATION, cls=AdvancedOption, help=LEASE_HELP),
-        click.option("--drain", type=click.Choice(DRAIN_MODES), cls=AdvancedOption, help=f"{DRAIN_HELP}  [default: auto]"),
+        click.option("--drain", type=click.Choice(DRAIN_MODES), cls=AdvancedOption,
+            help=f"{DRAIN_HELP}  [default: auto]"),
         click.option("--drill-cron", metavar="EXPRESSION", help="Schedule of test restores (`quiesce drills`)."),
         click.option("--drill-every", type=DURATION, help="Their interval, instead of --drill-cron."),
     ]  # fmt: skip

@@ -178,7 +178,8 @@ def show_repository_stats(output: Output, repository: str) -> None:
     }
     lines = {
         "Snapshots": f"{statistics.snapshots:,}, {format_size(statistics.raw_bytes)} of records",
-        "Deduplication": f"{_format_savings(statistics.unique_bytes, statistics.raw_bytes)}, {format_size(statistics.unique_bytes)} left",
+        "Deduplication": f"{_format_savings(statistics.unique_bytes, statistics.raw_bytes)}, "
+        f"{format_size(statistics.unique_bytes)} left",
         "Compression": f"{_format_savings(statistics.compressed_bytes, statistics.unique_bytes)}, "
         f"{format_size(statistics.compressed_bytes)} left",
         "Stored": f"{format_size(statistics.stored_bytes)} in {format_amount(statistics.objects, 'objects')}",

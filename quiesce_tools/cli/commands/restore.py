@@ -208,7 +208,8 @@ def _restore_into_directories(
         f"Start it: quiesce up --data {data}\n"
         f"{_format_restored_policies(report.manifest.policies)}\n"
         f"{_format_omissions(report.manifest, exclusions)}\n"
-        f"Protection of the repository: {format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days)}."
+        f"Protection of the repository: "
+        f"{format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days)}."
     )
     output.print_result(result_json, text)
 

@@ -131,7 +131,8 @@ def _format_survivor(survivor: Survivor, directory: Path) -> str:
         f"{directory} is node {identity.node_id} of cluster {identity.lineage.name}. "
         f"Its log ends at term {last.term}, index {last.index}.\n"
         f"Committed at least up to index {survivor.committed}. After it, the log has "
-        f"{format_amount(survivor.uncertain_commands, 'commands')} in {format_amount(last.index - survivor.committed, 'entries')}. "
+        f"{format_amount(survivor.uncertain_commands, 'commands')} in "
+        f"{format_amount(last.index - survivor.committed, 'entries')}. "
         "It is unknown whether a majority had them."
         f"{removed}{_DIVERGED_WARNING if survivor.diverged else ''}"
     )

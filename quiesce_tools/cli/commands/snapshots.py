@@ -476,7 +476,8 @@ def _describe_prune_loss(retention: BlockingRetention, policies: tuple[str, ...]
         [
             f"This deletes {len(deletions)} of {len(decisions)} snapshots.",
             *(
-                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  {escape_to_single_line('; '.join(deletion.reasons))}"
+                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  "
+                f"{escape_to_single_line('; '.join(deletion.reasons))}"
                 for deletion in deletions
             ),
         ]
@@ -547,7 +548,10 @@ def hand_over_snapshots(output: Output, cluster_id: str, repository: str, coordi
 
 def _format_other_snapshots(others: OtherSnapshots) -> str:
     cluster_ids = ", ".join(others.cluster_ids)
-    return f"{format_amount(others.count, 'snapshots')} of cluster {cluster_ids} (the newest is {others.newest_snapshot_id})"
+    return (
+        f"{format_amount(others.count, 'snapshots')} of cluster {cluster_ids} (the newest is "
+        f"{others.newest_snapshot_id})"
+    )
 
 
 def _other_snapshots_to_json(others: OtherSnapshots) -> dict[str, Any]:
@@ -584,7 +588,8 @@ def collect_garbage_command(
     verb = "would be deleted" if dry_run else "deleted"
     text = (
         f"{format_amount(removed, 'objects')} {verb}, {format_size(report.removed_bytes)}. "
-        f"Still in the grace period: {format_amount(report.waiting, 'unused objects')}, {format_size(report.waiting_bytes)}."
+        f"Still in the grace period: {format_amount(report.waiting, 'unused objects')}, "
+        f"{format_size(report.waiting_bytes)}."
     )
     output.print_result(
         json_form, "Another collection is running, and does the same work." if report.superseded else text

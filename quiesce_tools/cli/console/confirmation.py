@@ -71,7 +71,10 @@ def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty
             records = format_amount(catalog.count_records(catalog.list_cluster_ids(name)), "records")
             return f"This deletes class `{name}` with {records}."
         case DropCluster(name):
-            return f"This deletes record cluster `{name}` with {format_amount(catalog.get_cluster(name).records, 'records')}."
+            return (
+                f"This deletes record cluster `{name}` with "
+                f"{format_amount(catalog.get_cluster(name).records, 'records')}."
+            )
         case DropIndex(name):
             return f"This deletes index `{name}`. The records stay."
         case DropProperty(class_name, name):
@@ -97,7 +100,7 @@ _MAX_LISTED_LOSSES = 10
 
 
 def describe_script_loss(pieces: list[ScriptStatement]) -> str:
-    """Return the destructive statements of a script, for `Output.confirm_loss`. It asks once, before the script runs."""
+    """Return the destructive statements of a script. `Output.confirm_loss` asks once, before the script runs."""
     losses = []
     for piece in pieces:
         if not _DESTRUCTIVE.match(piece.text):

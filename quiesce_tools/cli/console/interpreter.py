@@ -221,7 +221,7 @@ class Interpreter:
                 self._drop_database(dropped)
 
     def _call_on_database_cluster(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
-        """Call `action` with a client of the database's cluster. If another cluster is named, the session moves to it."""
+        """Call `action` with a client of the database's cluster. If that is another cluster, move the session to it."""
         return (
             self._session.switch_cluster(database.cluster, action) if database.cluster else action(self._session.client)
         )

@@ -219,14 +219,16 @@ def check_clocks(view: ClusterView) -> Iterator[Problem]:
             breaks_tokens = min_skew_ms > _CLOCK_SKEW_ERROR_MS
             yield Problem(
                 Severity.ERROR if breaks_tokens else Severity.WARNING,
-                f"The clock of {name} is {format_duration(abs(ahead_ms) / 1000)} {'ahead' if ahead_ms > 0 else 'behind'}"
+                f"The clock of {name} is {format_duration(abs(ahead_ms) / 1000)} "
+                f"{'ahead' if ahead_ms > 0 else 'behind'}"
                 + (", and other daemons may refuse its calls" if breaks_tokens else ""),
                 "Synchronize the clocks of all machines with NTP, for example with chrony.",
             )
     log_time_ms = max((status.log_time_ms for status in view.statuses.values()), default=0)
     if (ahead_ms := log_time_ms - (view.now_ms + median_offset_ms)) > _MAX_LOG_TIME_AHEAD_MS:
         yield make_warning(
-            f"Log time is {format_duration(ahead_ms / 1000)} ahead of the clocks, so most clocks were wrong in the past",
+            f"Log time is {format_duration(ahead_ms / 1000)} ahead of the clocks, "
+            "so most clocks were wrong in the past",
             "Look for snapshots with times in the future: quiesce snapshots. Retention keeps them, so delete them by "
             "hand. New snapshots have the right time. Log time cannot go back, and the cluster works with it.",
         )
@@ -301,7 +303,8 @@ def check_coordinator(view: ClusterView) -> Iterator[Problem]:
         yield make_warning("Your user may not see the backups", "Ask for the role `monitor`.")
     elif isinstance(view.policies, QuiesceError):
         yield make_error(
-            f"No coordinator answers at {view.coordinator}, so there are no backups: {_get_error_detail(view.policies)}",
+            f"No coordinator answers at {view.coordinator}, so there are no backups: "
+            f"{_get_error_detail(view.policies)}",
             "Start a coordinator (docs/guide/coordinator.md), or give its address with --coordinator.",
         )
 

@@ -203,7 +203,8 @@ def check_open_files(daemon: HostedDaemon) -> Iterator[Problem]:
         limit, subject = resource.getrlimit(resource.RLIMIT_NOFILE)[1], "a process of this session"
     if limit != resource.RLIM_INFINITY and limit < needed:
         yield make_warning(
-            f"{subject[0].upper()}{subject[1:]} may open only {limit:,} files, and needs {needed:,} for all its clients",
+            f"{subject[0].upper()}{subject[1:]} may open only {limit:,} files, "
+            f"and needs {needed:,} for all its clients",
             "Set LimitNOFILE=65536 in the systemd unit, or `ulimits` of the container.",
         )
 
@@ -271,7 +272,8 @@ def _check_free_space(daemon: HostedDaemon, directory: Path) -> Iterator[Problem
 def _check_fsync_latency(data_directory: Path, latency_s: float) -> Iterator[Problem]:
     if latency_s > _SLOW_FSYNC_S:
         yield make_warning(
-            f"An fsync on the disk of {data_directory} takes {format_duration(latency_s)}, and each write waits for one",
+            f"An fsync on the disk of {data_directory} takes {format_duration(latency_s)}, "
+            "and each write waits for one",
             "Use an SSD that no other program loads.",
         )
 

@@ -1,4 +1,4 @@
-"""quiesce_core.orientdb.export_selection, layout and security: files that can be imported by themselves, for each engine."""
+"""Selection, layout and security of exports: files that can be imported by themselves, for each engine."""
 
 from __future__ import annotations
 

@@ -60,40 +60,68 @@ def test_regular_export_has_no_irregularities(tmp_path: Path) -> None:
         ),
         (build_export_text('{"@rid":"#1:0","a":["#1:0",7]}'), {LISTS: 1}),
         (build_export_text('{"@rid":"#1:0","a":["#1:0",null],"b":[7,"#1:0"]}'), {}),
-        (build_export_text('{"@rid":"#1:0","a":"-Infinityd"}'), {
-            "texts as engines up to 1.7 wrote for NaN and infinities, without type": 1,
-        }),
+        (
+            build_export_text('{"@rid":"#1:0","a":"-Infinityd"}'),
+            {
+                "texts as engines up to 1.7 wrote for NaN and infinities, without type": 1,
+            },
+        ),
         (build_export_text('{"@rid":"#1:0","a=b":1,"@fieldTypes":"a=b=l"}'), {"fields with `=` in their name": 1}),
         (build_export_text('{"@rid":"#1:0","a":1,"@fieldTypes":"a=q"}'), {"unknown type code `q`": 1}),
-        (build_export_text(after='"brokenRids":[#1:2,#1:3],"indexes":[]'), {
-            "record ids without quotes in `brokenRids`": 2,
-            "records that were broken when they were exported": 2,
-        }),
+        (
+            build_export_text(after='"brokenRids":[#1:2,#1:3],"indexes":[]'),
+            {
+                "record ids without quotes in `brokenRids`": 2,
+                "records that were broken when they were exported": 2,
+            },
+        ),
         (build_export_text(after='"indexes":[]'), {"no section `brokenRids`": 1}),
         (build_export_text(after='"indexes":[]', info='"info":{"exporter-version":11}'), {}),
         (build_export_text(after='"indexes":[],"brokenRids":[]'), {"sections in another order": 1}),
         (build_export_text(after='"brokenRids":[],"indexes":[],"more":{}'), {"unknown section `more`": 1}),
-        (build_export_text(clusters='"clusters":[{"name":"internal","id":0,"type":"PHYSICAL"},{"name":"a","id":1}]'), {
-            "clusters with keys of old engines": 1,
-        }),
+        (
+            build_export_text(clusters='"clusters":[{"name":"internal","id":0,"type":"PHYSICAL"},{"name":"a","id":1}]'),
+            {
+                "clusters with keys of old engines": 1,
+            },
+        ),
         (build_export_text(clusters='"clusters":[{"name":"a","id":1}]'), {"clusters that are used and not listed": 1}),
-        (build_export_text(clusters='"clusters":[{"name":"internal","id":0},{"name":"a","id":1},{"name":"b","id":5}]'), {
-            "cluster ids without a cluster below them": 3,
-        }),
-        (build_export_text(schema='"schema":{"classes":[{"name":"A","cluster-ids":[1],"super-class":null,"color":1}]}'), {
-            "classes with `super-class`, of engines before 2.1": 1,
-            "unknown keys in the schema, at `A`": 1,
-        }),
-        (build_export_text(schema='"schema":{"classes":[],\n"globalProperties":[]}'), {
-            "sections in several lines": 1,
-            "unknown key `globalProperties` in the schema": 1,
-        }),
-        (build_export_text(schema='"schema":{"classes":[],\r\n"version":1}'), {"sections with lines that end in CR LF": 1}),
-        (build_export_text().replace(STUBS + ",", ""), {
-            "records #0:1 and #0:2 missing, without which OrientDB imports nothing": 2,
-        }),
+        (
+            build_export_text(
+                clusters='"clusters":[{"name":"internal","id":0},{"name":"a","id":1},{"name":"b","id":5}]'
+            ),
+            {
+                "cluster ids without a cluster below them": 3,
+            },
+        ),
+        (
+            build_export_text(
+                schema='"schema":{"classes":[{"name":"A","cluster-ids":[1],"super-class":null,"color":1}]}'
+            ),
+            {
+                "classes with `super-class`, of engines before 2.1": 1,
+                "unknown keys in the schema, at `A`": 1,
+            },
+        ),
+        (
+            build_export_text(schema='"schema":{"classes":[],\n"globalProperties":[]}'),
+            {
+                "sections in several lines": 1,
+                "unknown key `globalProperties` in the schema": 1,
+            },
+        ),
+        (
+            build_export_text(schema='"schema":{"classes":[],\r\n"version":1}'),
+            {"sections with lines that end in CR LF": 1},
+        ),
+        (
+            build_export_text().replace(STUBS + ",", ""),
+            {
+                "records #0:1 and #0:2 missing, without which OrientDB imports nothing": 2,
+            },
+        ),
     ],
-)  # fmt: skip
+)
 def test_each_irregularity_is_detected(tmp_path: Path, text: str, says: dict[str, int]) -> None:
     assert find_irregularities(tmp_path, text) == says
 

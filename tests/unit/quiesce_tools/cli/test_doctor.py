@@ -97,20 +97,24 @@ OTHERS = [Member(node_id=3, internal_port=17101, active=False)]
 DUPLICATE = IndexBuild(failure="DUPLICATE_KEY", fields={"rid": "#6:0", "other": "#6:1", "key": '"a"'})
 WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("members", make_view(error=NO_RESPONSE, nodes=()), "error", "The cluster does not answer: timed out"),
-    ("members", make_view(error=NotAuthenticated(detail="expired"), nodes=()), "error", "The cluster refuses you: expired"),
+    ("members", make_view(error=NotAuthenticated(detail="expired"), nodes=()), "error",
+        "The cluster refuses you: expired"),
     ("members", make_view(NO_RESPONSE), "error", "Node 3 at 10.0.0.3:7101 does not answer: timed out"),
     ("members", make_view(make_status(3, serving=SERVING_STATE_CATCHING_UP)), "warning", "Node 3 does not serve"),
     ("members", make_view(nodes=[(Member(node_id=1), make_status(1, leader_id=0))]), "error", "No node is the leader"),
     (
-        "ports", make_view(nodes=[(Member(node_id=1), make_status(1, members=OTHERS)), (Member(node_id=3), make_status(3))]),
+        "ports", make_view(nodes=[(Member(node_id=1), make_status(1, members=OTHERS)), (Member(node_id=3),
+            make_status(3))]),
         "error", "Node 3 answers this machine, but not node 1",
     ),
     ("ports", make_view(nodes=[(Member(node_id=2), make_status(2, leader_id=0))]), "warning", "no leader answers"),
     ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(-9_000, 1)}), "warning", "node 2 is 9 s behind"),
     ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(400_000, 1)}), "error", "refuse its calls"),
     ("versions", make_view(make_status(3, version="0.0.9")), "warning", "0.0.9 on node 3"),
-    ("versions", make_view(nodes=[(Member(node_id=1), make_status(1, version="0.0.9"))]), "warning", "the nodes have 0.0.9"),
-    ("versions", make_view(make_status(3, cluster_level=ClusterLevel(level=3, held=True), applied_index=9)), "warning", "held"),
+    ("versions", make_view(nodes=[(Member(node_id=1), make_status(1, version="0.0.9"))]), "warning",
+        "the nodes have 0.0.9"),
+    ("versions", make_view(make_status(3, cluster_level=ClusterLevel(level=3, held=True), applied_index=9)),
+        "warning", "held"),
     ("disks", make_view(make_status(3, disk=FULL)), "error", "accepts no writes"),
     ("certificates", make_view(make_status(3, certificate_expires_ms=NOW_MS + DAY_MS)), "warning", "node 3 expires"),
     ("indexes", make_view(databases=[Database(name="d", rebuilds={"U.name": DUPLICATE})]), "error", "#6:0 and #6:1"),
@@ -124,9 +128,11 @@ WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("backups", make_view(policies=[make_policy(last_success_ms=0)]), "warning", "no snapshot yet"),
     ("backups", make_view(policies=[make_policy(last_verified_ms=0)]), "warning", "nightly: never"),
     ("backups", make_view(policies=[make_policy(last_verified_ms=NOW_MS - 60 * DAY_MS)]), "warning", "60 d ago"),
-    ("backups", make_view(policies=[make_policy(drill=PolicyDrill(failures=1, last_error="damaged"))]), "error", "damaged"),
+    ("backups", make_view(policies=[make_policy(drill=PolicyDrill(failures=1, last_error="damaged"))]), "error",
+        "damaged"),
     ("repositories", make_view(repositories=NO_RESPONSE), "warning", "not known"),
-    ("repositories", make_view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error", "cannot be"),
+    ("repositories", make_view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error",
+        "cannot be"),
 ]  # fmt: skip
 
 
