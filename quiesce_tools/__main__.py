@@ -1,4 +1,4 @@
-"""The `quiesce` command, also as `python -m quiesce`."""
+"""The `quiesce` command, also as `python -m quiesce_tools`."""
 
 import os
 import sys

@@ -113,12 +113,6 @@ def format_job_state(job: Job) -> str:
     return str(fields_to_json(job, "state")["state"])
 
 
-def compute_lease_end_ms(status: NodeStatus) -> int:
-    """Return when the lease in a node's status ends, as calendar time. Log time stays ahead after wrong clocks."""
-    ahead_ms = max(0, status.log_time_ms - status.clock_ms) if status.clock_ms else 0
-    return status.lease.expires_ms - ahead_ms
-
-
 def is_certificate_expiring(status: NodeStatus, now_ms: int) -> bool:
     """Return whether it is time to renew the certificate of a node. A node without TLS has none."""
     return 0 < status.certificate_expires_ms < now_ms + EXPIRY_WARNING_MS

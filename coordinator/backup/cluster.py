@@ -36,7 +36,7 @@ from quiesce.v1.node_pb2 import (
     ServingState,
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
-from quiesce_tools.json_forms import compute_lease_end_ms
+from quiesce_core.base.log_time import compute_lease_end_ms
 
 log = structlog.get_logger()
 

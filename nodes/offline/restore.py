@@ -23,6 +23,7 @@ import msgspec
 import structlog
 
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
+from nodes.offline.cluster_layout import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import StoredRecords, UnfitIndex
@@ -68,7 +69,6 @@ from quiesce_core.snapshot import (
 )
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, get_id_allocation
-from quiesce_tools.cli.commands.up import CLUSTER_FILE, LOCK_FILE, ClusterLayout, lock_cluster_directory, write_layout
 
 _log = structlog.get_logger("restore")
 # Exists until the cluster file is written. While it exists, the node directories beside it are incomplete.

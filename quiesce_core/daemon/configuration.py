@@ -19,8 +19,8 @@ from quiesce.addresses import is_loopback
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS, parse_size_bytes
 from quiesce.text import parse_duration_ms as parse_milliseconds
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import resolve_local_path
-from quiesce_tools.cli.options import AdvancedOption
 
 # Values of keys, as the help shows them.
 DURATION, SIZE, FLAG = "DURATION", "SIZE", ""

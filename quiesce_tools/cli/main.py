@@ -12,10 +12,10 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem, add_completion_class
 
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
 from quiesce_tools.cli.options import (
     AddressOption,
-    AdvancedOption,
     build_context_option,
     build_help_all_option,
     build_output_option,

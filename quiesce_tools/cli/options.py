@@ -14,6 +14,7 @@ from click.shell_completion import CompletionItem
 
 from quiesce.contexts import ClusterContext, prefer_context, read_contexts
 from quiesce.text import parse_duration_ms, parse_size_bytes
+from quiesce_core.base.advanced_option import HELP_ALL_KEY
 from quiesce_tools.cli.output import FORMATS, Output
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -135,7 +136,6 @@ LEASE_HELP = "A drained replica returns to service after this time, even if the 
 # Keys of click's `meta`, which a command shares with its subcommands.
 _CONTEXT_KEY = "quiesce.context"
 _EXPLICIT_ADDRESS_KEY = "quiesce.given."
-_HELP_ALL_KEY = "quiesce.help_all"
 _ADDRESS_SOURCE_KEY = "quiesce.source."
 _NO_ADDRESS_KEY = "quiesce.unused"
 
@@ -293,17 +293,9 @@ def build_context_option() -> click.Option:
     )
 
 
-class AdvancedOption(click.Option):
-    """An option that `--help` does not list, so that the help of a command fits a screen. `--help-all` lists it."""
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        """Return the names and the help text of the option; None if it is not listed."""
-        return super().get_help_record(ctx) if _HELP_ALL_KEY in ctx.meta else None
-
-
 def _show_full_help(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
-        ctx.meta[_HELP_ALL_KEY] = True
+        ctx.meta[HELP_ALL_KEY] = True
         ctx.ensure_object(Output).print_text(ctx.get_help())
         ctx.exit()
 

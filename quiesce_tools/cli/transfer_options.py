@@ -8,8 +8,9 @@ from typing import Any, TypeVar
 
 import click
 
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.orientdb.options import OptionSpec, list_declared_options, parse_bool, parse_name_list
-from quiesce_tools.cli.options import AdvancedOption, Decorated, ParsedValue
+from quiesce_tools.cli.options import Decorated, ParsedValue
 
 Options = TypeVar("Options")
 

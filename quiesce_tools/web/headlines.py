@@ -19,8 +19,8 @@ from quiesce.v1.node_pb2 import Member, NodeRole, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.base.log_time import compute_lease_end_ms
 from quiesce_tools.json_forms import (
-    compute_lease_end_ms,
     explain_blocked_level,
     get_cluster_levels,
     is_certificate_expiring,

@@ -16,6 +16,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import InvalidOption
 from quiesce.text import format_amount, format_size
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportProgress,
@@ -33,7 +34,6 @@ from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
     REPOSITORY,
-    AdvancedOption,
     add_cluster_id_option,
     cluster_option,
     skip_address_resolution,

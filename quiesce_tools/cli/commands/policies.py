@@ -22,6 +22,7 @@ from quiesce.text import (
 from quiesce.v1 import policy_pb2
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.completion import complete_databases, complete_policies
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -34,7 +35,6 @@ from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     SIZE,
     TIMEOUT_S,
-    AdvancedOption,
     Decorated,
     MutatingCommand,
     ParsedValue,

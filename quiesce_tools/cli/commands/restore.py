@@ -160,9 +160,9 @@ def _restore_into_directories(
     exclusions: RestoreExclusions,
 ) -> None:
     from nodes.data_directory import require_identity
+    from nodes.offline.cluster_layout import build_layout
     from nodes.offline.restore import restore_cluster
     from quiesce_core.repository import open_repository
-    from quiesce_tools.cli.commands.up import build_layout
 
     # Other users of this machine must not read the records.
     os.umask(0o077)

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.offline import restore as node_module
+from nodes.offline.cluster_layout import build_layout, read_layout
 from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
 from nodes.store import Store
 from nodes.worker.walk import compute_store_content_id
@@ -32,7 +33,6 @@ from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.restore import restore
-from quiesce_tools.cli.commands.up import build_layout, read_layout
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, check_byte_flips, take_snapshot

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import (
     AddressInUse,
@@ -22,15 +23,7 @@ from quiesce.errors import (
     InvalidConfiguration,
     NodeRemoved,
 )
-from quiesce_tools.cli.commands.up import (
-    ClusterLayout,
-    build_daemon_commands,
-    build_layout,
-    check_addresses_free,
-    lock_cluster_directory,
-    read_layout,
-    write_layout,
-)
+from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import (
     HEALTHY_AFTER_S,

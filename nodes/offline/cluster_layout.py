@@ -1,0 +1,100 @@
+"""The directory of a whole cluster on one machine: `cluster.json` and the lock.
+
+`quiesce up` and `quiesce restore` create such a directory, and `quiesce up` runs it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from quiesce.client.connections import split_addresses
+from quiesce.errors import DirectoryInUse, DirectoryNotEmpty, FileUnusable, QuiesceError
+from quiesce_core.base.durable_files import write_durably
+
+CLUSTER_FILE = "cluster.json"
+LOCK_FILE = "up.lock"
+# Files that may remain if an earlier start died.
+_LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
+
+
+class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True, rename={"cluster_name": "cluster_id"}):
+    """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
+
+    cluster_name: str
+    members: dict[int, str]
+    coordinator: str
+    repository: str
+    # Other repositories, by name.
+    repositories: dict[str, str] = {}
+
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses on which the processes listen."""
+        return [*self.members.values(), self.coordinator]
+
+
+def build_layout(
+    directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
+) -> ClusterLayout:
+    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it."""
+    return ClusterLayout(
+        cluster_name=name or f"local-{secrets.token_hex(4)}",
+        members={node_id: f"{host}:{first_port + node_id}" for node_id in range(1, nodes + 1)},
+        coordinator=f"{host}:{first_port}",
+        repository=repository or str(directory / "repository"),
+    )
+
+
+def read_layout(directory: Path) -> ClusterLayout | None:
+    """Return the layout of the cluster in a directory; None if the directory is missing or empty.
+
+    Raises:
+        DirectoryNotEmpty: the directory has other files and no cluster.
+        FileUnusable: its cluster.json cannot be read, or is damaged.
+    """
+    file = directory / CLUSTER_FILE
+    try:
+        layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
+        split_addresses(layout.addresses)
+    except FileNotFoundError:
+        if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
+            raise DirectoryNotEmpty(path=directory) from None
+        return None
+    except OSError as error:
+        raise FileUnusable(file=file, detail=error.strerror or error) from None
+    except (msgspec.DecodeError, QuiesceError) as error:
+        raise FileUnusable(file=file, detail=f"it does not describe a cluster: {error}") from None
+    return layout
+
+
+def write_layout(directory: Path, layout: ClusterLayout) -> None:
+    """Write `cluster.json` atomically: after a crash the directory contains the whole cluster or none."""
+    write_durably(directory / CLUSTER_FILE, msgspec.json.format(msgspec.json.encode(layout), indent=2) + b"\n")
+
+
+@contextmanager
+def lock_cluster_directory(directory: Path) -> Iterator[None]:
+    """Lock a directory for this process. The lock ends with the process, even if the process is killed.
+
+    Raises:
+        DirectoryInUse: another process has the lock.
+        FileUnusable: the directory cannot be created or written.
+    """
+    lock = directory / LOCK_FILE
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        stream = lock.open("a")
+    except OSError as error:
+        raise FileUnusable(file=directory, detail=error.strerror or error) from None
+    with stream:
+        try:
+            fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise DirectoryInUse(path=directory, lock=lock) from None
+        yield
