@@ -8,6 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
+import quiesce.rpc  # noqa: E402
 import quiesce.v1  # noqa: E402
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, Right, Role  # noqa: E402
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
