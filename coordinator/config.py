@@ -18,6 +18,7 @@ from quiesce_core.base.paths import (
     parse_configured_repository,
     parse_named_repositories,
     resolve_local_path,
+    strip_profile,
 )
 from quiesce_core.daemon.configuration import (
     DURATION,
@@ -49,8 +50,10 @@ class CoordinatorConfig:
     metrics: str
     # The address for reports about backups. It may contain a secret. Empty: no reports.
     webhook: str
-    # The addresses of all repositories that this coordinator and its nodes use, by name.
+    # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
     repositories: Mapping[str, str]
+    # For each of these addresses, the address with its profile.
+    profiled_addresses: Mapping[str, str]
     # The directory for the temporary nodes of drills.
     drill_directory: Path
     # The directory for files of imports and exports, the maximum of their total bytes, and the maximum number of
@@ -89,6 +92,16 @@ def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
 
 def _parse_repository(key: str, value: object) -> str:
     return parse_configured_repository(key, value) if value != "" else ""
+
+
+def _index_profiled_addresses(addresses: Mapping[str, str]) -> dict[str, str]:
+    """Return the configured addresses by their form without a profile. A repository can have only one profile."""
+    profiled_addresses: dict[str, str] = {}
+    for name, address in addresses.items():
+        if (earlier_address := profiled_addresses.setdefault(strip_profile(address), address)) != address:
+            detail = f"repositories: {name}: {address} is the same repository as {earlier_address}. Use one profile"
+            raise InvalidConfiguration(detail=detail)
+    return profiled_addresses
 
 
 def _parse_latency_budget(key: str, value: object) -> int:
@@ -191,13 +204,15 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         attempts=parsed["attempts"],
     )
     default_repository = {DEFAULT_REPOSITORY: parsed["repository"]} if parsed["repository"] else {}
+    addresses = default_repository | parsed["repositories"]
     return CoordinatorConfig(
         listen=parsed["listen"],
         advertise=parsed["advertise"],
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
         cluster=parsed["cluster"],
-        repositories=default_repository | parsed["repositories"],
+        repositories={name: strip_profile(address) for name, address in addresses.items()},
+        profiled_addresses=_index_profiled_addresses(addresses),
         drill_directory=parsed["drill_directory"] or get_default_drill_directory(parsed["listen"]),
         transfer_directory=parsed["transfer_directory"] or _get_default_transfer_directory(parsed["listen"]),
         transfer_limit=parsed["transfer_limit"],

@@ -132,7 +132,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
         return resolve_repository(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator") as client:
-        known_repositories = KnownRepositories(client, config.repositories)
+        known_repositories = KnownRepositories(client, config.repositories, config.profiled_addresses)
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)

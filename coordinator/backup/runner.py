@@ -277,7 +277,8 @@ class BackupRunner:
                 await self._repositories.check_writable(repository, create=create)
                 await self._histories.check_history_conflicts(repository)
                 protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
-                refused = await cluster.find_nodes_without_access(self._nodes, repository, protection, node_id)
+                address = self._repositories.known_repositories.add_profile(repository)
+                refused = await cluster.find_nodes_without_access(self._nodes, address, protection, node_id)
                 return effects.RepositoryReady(
                     request_id, tuple((node, JobFailure.from_error(error)) for node, error in refused)
                 )
@@ -416,7 +417,7 @@ class BackupRunner:
         )
         request = ComputeContentIdRequest(
             epoch=effect.epoch,
-            repository=effect.repository,
+            repository=self._repositories.known_repositories.add_profile(effect.repository),
             databases=effect.databases,
             rate_limit=pacer.rate,
         )
@@ -468,7 +469,7 @@ class BackupRunner:
         request = TakeSnapshotRequest(
             epoch=effect.epoch,
             snapshot_id=effect.snapshot_id,
-            repository=effect.repository,
+            repository=self._repositories.known_repositories.add_profile(effect.repository),
             protection=self._repositories.known_repositories.get_expected_protection(effect.repository).to_message(),
             databases=effect.databases,
             rate_limit=pacer.rate,

@@ -250,12 +250,13 @@ class RunningDrill:
         )
         self._update_drill(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
         protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
+        address = self._repositories.known_repositories.add_profile(repository)
         await self._run_step(DrillStep.START, cluster.start(manifest))
         try:
             restored = await self._run_step(
                 DrillStep.RESTORE,
                 cluster.restore(
-                    repository, protection, manifest.snapshot_id, lambda restore: self._report_progress(restore=restore)
+                    address, protection, manifest.snapshot_id, lambda restore: self._report_progress(restore=restore)
                 ),
             )
         except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:

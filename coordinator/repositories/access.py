@@ -25,8 +25,8 @@ from quiesce.errors import (
 )
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, resolve_shared_repository
-from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
+from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -109,7 +109,7 @@ class RepositoryThreads(BackgroundThreads):
         """
         await self.known_repositories.refresh()
         expected = self.known_repositories.get_expected_protection(location)
-        return await self.run(location, lambda: call(_open_shared_repository(location, expected)))
+        return await self.run(location, lambda: call(self.known_repositories.open_repository(location, expected)))
 
 
 Result = TypeVar("Result")
@@ -141,6 +141,7 @@ class Repositories:
     ) -> None:
         self._threads = threads
         self.known_repositories = threads.known_repositories
+        self._open_repository = threads.known_repositories.open_repository
         # Many slow calls of clients must not make a backup fail. So backups have threads of their own.
         self._backup_threads = BackgroundThreads()
         self._load_policies = load_policies
@@ -164,11 +165,11 @@ class Repositories:
 
         def open_and_check() -> tuple[Protection, bool]:
             try:
-                repository, created = _open_shared_repository(location, expected), False
+                repository, created = self._open_repository(location, expected), False
             except RepositoryMissing:
                 if not create or (expected.id and expected.encrypted):
-                    raise build_lost_repository_error(location, expected) from None
-                repository, created = _open_shared_repository(location, expected._replace(id=""), create=True), True
+                    raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
+                repository, created = self._open_repository(location, expected._replace(id=""), create=True), True
             repository.objects.check_writable()
             return repository.protection, created
 
@@ -186,15 +187,15 @@ class Repositories:
             try:
                 async with self._status_slots, asyncio.timeout(_STATUS_TIMEOUT_S):
                     actual = await self._threads.run(
-                        location, lambda: _open_shared_repository(location, ANY_PROTECTION).protection
+                        location, lambda: self._open_repository(location, ANY_PROTECTION).protection
                     )
             except TimeoutError:
                 detail = f"it did not answer within {_STATUS_TIMEOUT_S:g} s"
                 raise RepositoryUnusable(repository=location, detail=detail) from None
             except RepositoryMissing:
                 if expected.id:
-                    raise build_lost_repository_error(location, expected) from None
-                repository_address = parse_repository_address(location)
+                    raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
+                repository_address = parse_repository_address(self.known_repositories.add_profile(location))
                 status.expected.encrypted |= needs_encryption(repository_address)
                 lock_days = max(
                     self.known_repositories.get_expected_protection(address).lock_days
@@ -217,7 +218,7 @@ class Repositories:
             RepositoryChanged: its protection is not `actual`.
             RepositoryUnusable: the coordinator cannot open it.
         """
-        await self._threads.run(location, lambda: _open_shared_repository(location, actual))
+        await self._threads.run(location, lambda: self._open_repository(location, actual))
         await self.known_repositories.store_protection(location, actual, accept=True)
         self.on_accepted()
 
@@ -249,7 +250,7 @@ class Repositories:
             position = manifest.log_position
             content_ids = {str(node): content_id for node, content_id in replica_content_ids.items()}
             manifest = msgspec.structs.replace(manifest, repositories=repositories)
-            _open_shared_repository(location, expected).publish_manifest(
+            self._open_repository(location, expected).publish_manifest(
                 msgspec.structs.replace(
                     manifest,
                     log_position=msgspec.structs.replace(position, time_ms=origin.taken_ms or position.time_ms),
@@ -281,7 +282,7 @@ class Repositories:
         """
         expected = self.known_repositories.get_expected_protection(location)
         return await self._backup_threads.run(
-            location, lambda: _open_shared_repository(location, expected).withdraw_snapshot(snapshot_id, reason)
+            location, lambda: self._open_repository(location, expected).withdraw_snapshot(snapshot_id, reason)
         )
 
     async def list_snapshots(self, location: str) -> list[snapshot_pb2.SnapshotSummary]:
@@ -403,11 +404,6 @@ def build_lost_repository_error(location: str, expected: Protection) -> Reposito
     return RepositoryMissing(repository=location, detail=detail)
 
 
-def _open_shared_repository(location: str, expected: Protection, *, create: bool = False) -> Repository:
-    """Open a repository. Raises UnsupportedAddress if its address has another meaning on other machines."""
-    return open_repository(resolve_shared_repository(location), create=create, expected=expected)
-
-
 def _warn_unpinned(error: QuiesceError) -> None:
     log.warning("a snapshot is read without a pin", error=error.message())
 
@@ -428,8 +424,9 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
     name = repository or DEFAULT_REPOSITORY
     if name in repositories:
         return repositories[name]
-    if name in repositories.values():
-        return name
+    # The address in a remedy has its profile.
+    if (address := strip_profile(name) if name.startswith("s3://") else name) in repositories.values():
+        return address
     raise UnknownRepository(repository=name, known=", ".join(repositories) or "none")
 
 

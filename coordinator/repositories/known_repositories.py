@@ -16,6 +16,8 @@ import structlog
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce.client import AsyncClient
 from quiesce.errors import DuplicateKey, QuiesceError, StaleVersion
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.protection import Protection
 from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
 from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDocument
@@ -49,10 +51,13 @@ _DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: r
 
 
 class KnownRepositories:
-    """Reads and changes what the cluster remembers. `repositories` are the addresses in the configuration, by name."""
+    """Reads and changes what the cluster remembers. The other arguments are those of `CoordinatorConfig`."""
 
-    def __init__(self, client: AsyncClient, repositories: Mapping[str, str]) -> None:
+    def __init__(
+        self, client: AsyncClient, repositories: Mapping[str, str], profiled_addresses: Mapping[str, str] | None = None
+    ) -> None:
         self.configured = repositories
+        self._profiled_addresses = profiled_addresses or {}
         self._store = DocumentStore(client, _DOCUMENTS)
         self._entries: dict[str, StoredDocument[KnownRepository]] = {}
         # A slow read must not replace the result of a later write.
@@ -90,6 +95,22 @@ class KnownRepositories:
             encrypted=any(repository.encrypted for repository in previous),
             lock_days=max((repository.lock_days for repository in previous), default=0),
         )
+
+    def add_profile(self, location: str) -> str:
+        """Return an address with its configured profile. Use it to open the repository, here or on a node.
+
+        The result must never be stored: the next coordinator may have another profile.
+        """
+        return self._profiled_addresses.get(location, location)
+
+    def open_repository(self, location: str, expected: Protection, *, create: bool = False) -> Repository:
+        """Open a repository with its configured profile. This blocks, so call it in a thread.
+
+        Raises:
+            UnsupportedAddress: its address has another meaning on other machines.
+            QuiesceError: as in `quiesce_core.repository.open_repository`.
+        """
+        return open_repository(resolve_shared_repository(self.add_profile(location)), create=create, expected=expected)
 
     def is_accepted(self, location: str) -> bool:
         """Return whether an administrator has accepted the protection of a repository."""

@@ -34,7 +34,7 @@ from quiesce.errors import (
 from quiesce.text import format_amount
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository import Repository
 from quiesce_core.repository.copying import copy_snapshot, open_copy_target
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.removal import copy_pins
@@ -214,13 +214,14 @@ class Copier:
         remedy = f"let an administrator run `quiesce repository accept {shlex.quote(target)}`"
 
         def open_target() -> Protection:
+            address = self._known_repositories.add_profile(target)
             try:
-                return open_copy_target(target, lock_days, create=create, remedy=remedy, expected=expected).protection
+                return open_copy_target(address, lock_days, create=create, remedy=remedy, expected=expected).protection
             except RepositoryMissing:
                 if create:
                     raise
                 minimum = expected._replace(lock_days=max(expected.lock_days, lock_days))
-                raise build_lost_repository_error(target, minimum) from None
+                raise build_lost_repository_error(address, minimum) from None
 
         await self._known_repositories.store_protection(target, await self._threads.run(target, open_target))
         return source_protection, self._known_repositories.get_expected_protection(target)
@@ -252,8 +253,8 @@ class Copier:
 
         def copy_next_snapshot() -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
-            source_repository = open_repository(source, expected=source_protection)
-            target_repository = open_repository(target, expected=target_protection)
+            source_repository = self._known_repositories.open_repository(source, source_protection)
+            target_repository = self._known_repositories.open_repository(target, target_protection)
             for snapshot_id in find_uncopied_snapshots(
                 source_repository, target_repository, owner, state.index, log_indexes
             ):

@@ -146,7 +146,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         # Resolve `latest` once, because every node must load the same snapshot.
         manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
         node_request = node_pb2.RestoreNodeRequest(
-            repository=location,
+            repository=self._repositories.known_repositories.add_profile(location),
             protection=await self._repositories.read_protection(location),
             snapshot_id=manifest.snapshot_id,
             cluster_id=generate_cluster_id(),

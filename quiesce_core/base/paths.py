@@ -22,7 +22,9 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 # Characters that need no escape in any tool for object stores. The first one prevents `.` and `..`.
 _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
-_BUCKET_OPTIONS = ("endpoint", "region", "as-of")
+# No comma, because it separates addresses in lists.
+_PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
+_BUCKET_OPTIONS = ("endpoint", "region", "as-of", "profile")
 # The name of the repository that a coordinator uses if a request names none.
 DEFAULT_REPOSITORY = "default"
 _REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -76,7 +78,8 @@ class Bucket(NamedTuple):
     """The place of a repository in an S3 bucket. As text, it is its address.
 
     Without an endpoint, it is in Amazon's S3; without a region, in the region that the environment names. With `as_of`,
-    such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time.
+    such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names credentials in the
+    files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
     """
 
     name: str
@@ -84,6 +87,7 @@ class Bucket(NamedTuple):
     endpoint: str = ""
     region: str = ""
     as_of: str = ""
+    profile: str = ""
 
     def __str__(self) -> str:
         options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[2:], strict=True) if value}
@@ -100,6 +104,18 @@ def parse_repository_address(address: str) -> Path | Bucket:
     if address.strip()[:3].lower() == "s3:":
         return _parse_bucket_address(address.strip())
     return resolve_local_path(address)
+
+
+def strip_profile(address: str | Path | Bucket) -> str:
+    """Return an address without its profile. Only this form is stored and compared.
+
+    Two processes may reach one repository with different profiles, and an operator may change the profile.
+
+    Raises:
+        UnsupportedAddress: it is neither a path nor an `s3` address.
+    """
+    location = parse_repository_address(address) if isinstance(address, str) else address
+    return str(location._replace(profile="") if isinstance(location, Bucket) else location)
 
 
 def is_repository_name(text: str) -> bool:
@@ -166,7 +182,7 @@ def normalize_utc_time(text: str) -> str:
 
 
 def resolve_shared_repository(address: str) -> str:
-    """Return the one address that a repository has on every machine.
+    """Return the address that opens the same repository on every machine. It keeps the profile.
 
     Raises:
         UnsupportedAddress: also if it is a relative path, or one that begins with `~`.
@@ -191,8 +207,8 @@ def _parse_bucket_address(text: str) -> Bucket:
         raise build_address_error(error) from None
     if "@" in parts.netloc or options.keys() - {*_BUCKET_OPTIONS}:
         raise build_address_error(
-            "its only options are `endpoint`, `region` and `as-of`; "
-            "credentials come from the environment or ~/.aws/credentials"
+            "its only options are `endpoint`, `region`, `profile` and `as-of`; "
+            "credentials come from the environment, or from a profile in ~/.aws/credentials"
         )
     if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment:
         raise build_address_error(
@@ -204,11 +220,15 @@ def _parse_bucket_address(text: str) -> Bucket:
     endpoint = _parse_endpoint(options.get("endpoint", ""))
     if endpoint is None:
         raise build_address_error("the endpoint has the form https://HOST:PORT")
+    if "profile" in options and _PROFILE_NAME.fullmatch(options["profile"]) is None:
+        raise build_address_error("the name of a profile consists of letters, digits and . _ @ + : / -")
     try:
         as_of = normalize_utc_time(options["as-of"]) if "as-of" in options else ""
     except ValueError as error:
         raise build_address_error(error) from None
-    return Bucket(parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), as_of)
+    return Bucket(
+        parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), as_of, options.get("profile", "")
+    )
 
 
 def _parse_endpoint(text: str) -> str | None:

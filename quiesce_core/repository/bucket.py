@@ -23,7 +23,7 @@ from obstore.store import S3Store
 
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.base.paths import Bucket
+from quiesce_core.base.paths import Bucket, strip_profile
 from quiesce_core.repository.storage import (
     FORMAT,
     KEYS,
@@ -73,9 +73,9 @@ class BucketStore:
     """The storage below a prefix of a bucket. Many processes and threads may use it at the same time."""
 
     def __init__(self, bucket: Bucket) -> None:
-        self.location = str(bucket)
-        self._store = _connect(bucket, read_file_credentials(), for_packs=False)
-        self._pack_store = _connect(bucket, read_file_credentials(), for_packs=True)
+        self.location = strip_profile(bucket)
+        self._store = _connect(bucket, read_file_credentials(bucket.profile), for_packs=False)
+        self._pack_store = _connect(bucket, read_file_credentials(bucket.profile), for_packs=True)
 
     def to_stored_name(self, name: str) -> str:
         """Return the name."""
@@ -282,12 +282,12 @@ _CREDENTIAL_OPTIONS = {
 }
 
 
-def read_file_credentials() -> tuple[tuple[str, str], ...]:
+def read_file_credentials(profile: str) -> tuple[tuple[str, str], ...]:
     """Return the credentials in the file of Amazon's tools.
 
     If there are none, or the environment names others, the library uses those of the environment or of the machine.
     """
-    if any(os.environ.get(name) for name in _CREDENTIAL_VARIABLES):
+    if not profile and any(os.environ.get(name) for name in _CREDENTIAL_VARIABLES):
         return ()
     path = Path(os.environ.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials").expanduser()
     parser = configparser.ConfigParser(interpolation=None)
@@ -295,7 +295,7 @@ def read_file_credentials() -> tuple[tuple[str, str], ...]:
         parser.read(path, encoding="utf-8")
     except (OSError, ValueError, configparser.Error):
         return ()
-    profile = os.environ.get("AWS_PROFILE") or "default"
+    profile = profile or os.environ.get("AWS_PROFILE") or "default"
     if not parser.has_section(profile):
         return ()
     return tuple(

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from quiesce.errors import RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
 from quiesce.text import format_protection
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile
 
 KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
 # The addresses, separated by commas, of repositories that may be plain although a key is configured.
@@ -67,7 +67,8 @@ def needs_encryption(location: Path | Bucket) -> bool:
         return False
     # The exemption names an address, because the storage can claim any id.
     exempted = filter(str.strip, os.environ.get(PLAIN_VARIABLE, "").split(","))
-    return _strip_as_of(location) not in {_strip_as_of(parse_repository_address(address)) for address in exempted}
+    exempted_addresses = {strip_profile(_strip_as_of(parse_repository_address(address))) for address in exempted}
+    return strip_profile(_strip_as_of(location)) not in exempted_addresses
 
 
 def _strip_as_of(location: Path | Bucket) -> str:

@@ -63,7 +63,7 @@ class BucketVersions:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        self._client = _connect(bucket.endpoint, bucket.region, read_file_credentials())
+        self._client = _connect(bucket.endpoint, bucket.region, read_file_credentials(bucket.profile))
 
     def check_lockable(self) -> None:
         """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""

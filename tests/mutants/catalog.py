@@ -146,7 +146,7 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         breaks="a snapshot is published in a repository that was replaced during the backup",
         kill="pytest tests/unit/coordinator/repositories/test_known_repositories.py -k replaced",
         where="coordinator.repositories.access:Repositories.publish_snapshot",
-        changes={"_open_shared_repository(location, expected)": "_open_shared_repository(location, ANY_PROTECTION)"},
+        changes={"open_repository(location, expected)": "open_repository(location, ANY_PROTECTION)"},
     ),
     Mutant(
         "a-new-address-is-unprotected",

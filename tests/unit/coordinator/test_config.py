@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from coordinator import daemon
 from coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
+from coordinator.repositories.access import resolve_repository
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_tools.cli.commands.coordinator import coordinator
@@ -109,3 +110,12 @@ def test_invalid_latency_budget_is_rejected(text: object) -> None:
         parse_coordinator_config({"latency_budget": text})
     assert parse_coordinator_config({}).timeouts.latency_budget_ms == 0
     assert parse_coordinator_config({"latency_budget": "50ms"}).timeouts.latency_budget_ms == 50
+
+
+def test_profile_is_no_part_of_a_repository_identity() -> None:
+    config = parse_coordinator_config({"repositories": {"offsite": "s3://far/shop?profile=second&region=eu"}})
+    assert config.repositories == {"offsite": "s3://far/shop?region=eu"}
+    assert config.profiled_addresses == {"s3://far/shop?region=eu": "s3://far/shop?region=eu&profile=second"}
+    assert resolve_repository("s3://far/shop?region=eu&profile=third", config.repositories) == "s3://far/shop?region=eu"
+    with pytest.raises(InvalidConfiguration, match="same repository"):
+        parse_coordinator_config({"repository": "s3://far/shop", "repositories": "copy=s3://far/shop?profile=second"})
