@@ -36,7 +36,6 @@ from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
 from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
 from quiesce.client import Admin, AsyncClient, Users
-from quiesce.rpc import RpcServer, open_server
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
@@ -50,6 +49,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.server.access import Caller
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot import build_snapshot_id
 
 log = structlog.get_logger()
@@ -152,7 +152,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             addresses=", ".join(config.cluster),
             leadership=leadership,
         )
-        server = open_server(config.listen)
+        server = RpcServer(config.listen)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = CallerCache(client.users).find_caller
         backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=locate_repository), server.grpc)

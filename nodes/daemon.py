@@ -58,13 +58,13 @@ from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
-from quiesce.rpc import RpcServer, open_server
 from quiesce.text import clock_ms
 from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.server import RpcServer
 
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
@@ -117,7 +117,7 @@ async def run_daemon(config: NodeConfig) -> None:
 
 def _open_client_server(config: NodeConfig) -> RpcServer:
     """Return a server at the port for clients. Raises AddressInUse."""
-    server = open_server(to_client_address(config.listen))
+    server = RpcServer(to_client_address(config.listen))
     server.listen()
     return server
 

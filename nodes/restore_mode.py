@@ -23,10 +23,10 @@ from nodes.service.serving import GateState
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.errors import AwaitingRestore, DirectoryInUse, InvalidConfiguration, InvalidRequest
-from quiesce.rpc import RpcServer
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import LATEST
 
 _REPORT_INTERVAL_S = 0.2

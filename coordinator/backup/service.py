@@ -13,8 +13,8 @@ import grpc.aio
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.model import BackupJob, job_to_message
 from coordinator.backup.runner import BackupRunner
-from quiesce.rpc import paginate
 from quiesce.v1 import backup_pb2, backup_pb2_grpc
+from quiesce_core.server.admission import paginate
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -25,13 +25,13 @@ from coordinator.schedule.policies import (
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode
 from quiesce.errors import DeadlineExceeded, InvalidRequest
-from quiesce.rpc import paginate
 from quiesce.text import DAY_MS, format_amount
 from quiesce.v1 import drill_pb2, policy_pb2
 from quiesce.v1.drill_pb2_grpc import DrillsServicer
 from quiesce.v1.policy_pb2 import RetentionRules
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.server.admission import paginate
 from quiesce_core.snapshot.manifest import LATEST
 
 

@@ -26,7 +26,6 @@ from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceE
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 from quiesce.limits import RESPONSE_BYTES
-from quiesce.rpc import paginate
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_PURGE
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
@@ -40,6 +39,7 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.server.access import require_right
+from quiesce_core.server.admission import paginate
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
 

@@ -51,10 +51,10 @@ from quiesce.errors import (
     WrongCluster,
     build_disk_error,
 )
-from quiesce.rpc import RpcServer
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce_core.base.durable_files import sync_directory
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
 
 _log = structlog.get_logger("new cluster")

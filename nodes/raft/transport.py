@@ -36,6 +36,11 @@ from quiesce.limits import (
 from quiesce.rpc import tls
 from quiesce.v1.peer_pb2 import Failure, PeerHello
 from quiesce_core.server.server import open_listening_socket
+from quiesce_core.server.tls import (
+    create_internal_client_context,
+    create_internal_server_context,
+    diagnose_own_certificate,
+)
 
 _log = structlog.get_logger(__name__)
 # Every connection begins with this. The last byte is the version of the protocol.
@@ -133,7 +138,7 @@ async def open_peer_call(
         Unavailable: there is no connection.
     """
     host, _, port = address.rpartition(":")
-    context = tls.create_internal_client_context()
+    context = create_internal_client_context()
     try:
         async with asyncio.timeout(_CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
@@ -248,7 +253,7 @@ class PeerCall:
             return self._build_unavailable_error(_describe_connection_error(error), 0)
         except (EOFError, OSError):
             # Often the reason of a refused handshake is lost.
-            reason = tls.diagnose_own_certificate()
+            reason = diagnose_own_certificate()
             return self._build_unavailable_error(
                 f"the connection was closed: {reason}" if reason else _CLOSED_DETAIL, 0
             )
@@ -397,7 +402,7 @@ class PeerServer:
             # Accepted connections inherit this. If a caller no longer confirms what it gets, its connection ends.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(PEER_SILENCE_S * 1000))
         self._server = await asyncio.start_server(
-            self._handle_connection, sock=listener, ssl=tls.create_internal_server_context()
+            self._handle_connection, sock=listener, ssl=create_internal_server_context()
         )
         self._keepalive_task = asyncio.create_task(self._send_keepalives())
 

@@ -27,7 +27,6 @@ from quiesce.errors import (
     build_error_from_reason,
 )
 from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
-from quiesce.rpc import get_max_response_bytes
 from quiesce.v1.record_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
     READ_CONSISTENCY_STALE,
@@ -40,6 +39,7 @@ from quiesce.v1.record_pb2 import (
     LookupRequest,
     WriteRequest,
 )
+from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code
 
 if TYPE_CHECKING:

@@ -19,12 +19,12 @@ from nodes.state import ReplicatedState
 from nodes.state.commands import INDEX_BUILDS_LEVEL
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownDatabase
 from quiesce.limits import INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
-from quiesce.rpc import get_max_response_bytes, paginate
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.admission import get_max_response_bytes, paginate
 
 # Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
 _POLL_INTERVAL_S = 0.1

@@ -25,13 +25,13 @@ from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.limits import DRAIN_WATCHES
-from quiesce.rpc.tls import read_certificate_expiry_s
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.protection import Protection
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.tls import read_certificate_expiry_s
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05

@@ -43,9 +43,9 @@ from quiesce.errors import (
     MaxResponseBytesExceeded,
 )
 from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
-from quiesce.rpc import get_max_response_bytes
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce_core.server.access import CALLER
+from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.measurements import ClientLatencies
 
 # Callers that read their answers slowly must not block others until their deadlines.

@@ -46,12 +46,12 @@ from quiesce.errors import (
     SessionExpired,
     WrongCluster,
 )
-from quiesce.rpc import RpcServer
 from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.server.access import CALLER, Caller, hash_token
+from quiesce_core.server.server import RpcServer
 
 Context = grpc.aio.ServicerContext[Any, Any]
 CLUSTER_ID_KEY = "quiesce-cluster-id"

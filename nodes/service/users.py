@@ -34,13 +34,13 @@ from quiesce.errors import (
     UserExists,
 )
 from quiesce.limits import TOKENS, USER_DATABASES
-from quiesce.rpc import paginate
 from quiesce.rpc.tls import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import access_pb2, access_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, hash_token
+from quiesce_core.server.admission import paginate
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 _PASSWORD_CHARACTERS = range(8, 1_001)

@@ -17,8 +17,8 @@ from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
 from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytesExceeded, ScanStalled, ViewClosed
 from quiesce.limits import VIEW_S
-from quiesce.rpc import get_max_response_bytes
 from quiesce.v1 import database_pb2, record_pb2
+from quiesce_core.server.admission import get_max_response_bytes
 
 ReadRequest = record_pb2.GetRequest | record_pb2.LookupRequest | record_pb2.ScanRequest | record_pb2.ScanIndexRequest
 # The part of the store that a request scans. A view can run one scan of each at a time.

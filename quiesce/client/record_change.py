@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypeAlias
 
+from quiesce.client.results import GetResult, WriteResult
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
-
-if TYPE_CHECKING:
-    from quiesce.client.client import AsyncClient
+from quiesce.v1.record_pb2 import Operation
 
 # Returns the new fields of a record, or None if the record must stay as it is.
 ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]
 _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
+
+
+class RecordAccess(Protocol):
+    """The part of AsyncClient that a change uses."""
+
+    timeout_s: float
+
+    async def get(self, database: str, ids: Iterable[RID], *, timeout_s: float | None = None) -> GetResult:
+        """Read records."""
+
+    async def write(
+        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
+    ) -> WriteResult:
+        """Apply operations as one transaction."""
 
 
 class RecordChange:
@@ -24,7 +37,7 @@ class RecordChange:
     """
 
     def __init__(
-        self, client: AsyncClient, database: str, rid: RID, function: ChangeFunction, timeout_s: float | None
+        self, client: RecordAccess, database: str, rid: RID, function: ChangeFunction, timeout_s: float | None
     ) -> None:
         if not callable(function):
             raise arguments.build_argument_error("function", _FUNCTION_HINT, function)

@@ -34,8 +34,6 @@ from quiesce.v1.record_pb2 import Operation
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
-    from quiesce.client.client import AsyncClient
-
 # Maximum number of records for one index key. If a key has more, the query scans the class.
 MAX_LOOKUP_RECORDS = 10_000
 _OPERATION = "the query"
@@ -55,8 +53,20 @@ class CoroutineRunner(Protocol):
         """Run a coroutine in the loop, and do not wait."""
 
 
+class StatementClient(Protocol):
+    """The part of AsyncClient that a statement uses."""
+
+    async def write(self, database: str, operations: Sequence[Operation]) -> WriteResult:
+        """Apply operations as one transaction."""
+
+    async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
+        """Apply all changes to the schema of a database, or none."""
+
+    async def _open_view(self, database: str) -> NodeView: ...
+
+
 def execute_query(
-    client: AsyncClient,
+    client: StatementClient,
     loop: CoroutineRunner,
     database: str,
     statement: str | Select,
@@ -68,7 +78,7 @@ def execute_query(
 
 
 def execute_command(
-    client: AsyncClient,
+    client: StatementClient,
     loop: CoroutineRunner,
     database: str,
     statement: str | WriteStatement,
@@ -171,7 +181,7 @@ def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
 class ClientDatabase:
     """The database of one statement, as `quiesce.sql` uses it (`DatabaseAccess`)."""
 
-    def __init__(self, client: AsyncClient, loop: CoroutineRunner, name: str) -> None:
+    def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
         self._client = client
         self._loop = loop
         self._name = arguments.check_database_name(name)

@@ -11,19 +11,17 @@ belong together, because only some of them are copied yet, the ones from before 
 
 from __future__ import annotations
 
+import importlib
+import logging
 import os
 import ssl
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from quiesce.errors import FileUnusable, NotAuthenticated
+from quiesce.errors import FileUnusable
 from quiesce.text import DAY_MS
-
-if TYPE_CHECKING:
-    from quiesce_core.server.access import Authorizer
 
 # Every daemon's certificate is valid for this DNS name. It is checked instead of the address, so addresses may change.
 DNS_NAME = "quiesce"
@@ -36,9 +34,6 @@ EXPIRY_WARNING_MS = 30 * DAY_MS
 _TOKEN_REFRESH_S = 300.0
 # How often to look whether the files have changed. Each call of a client asks.
 _RELOAD_INTERVAL_S = 1.0
-# A port for clients replaces its certificate when no connection has begun for this time: see
-# `create_server_credentials`. On a busy machine, a thread has to wait for a processor.
-_REPLACE_DELAY_S = 1.0
 # The metadata of a call with its token (RFC 6750).
 AUTHORIZATION, BEARER = "authorization", "Bearer "
 
@@ -81,9 +76,8 @@ class Credentials:
         try:
             mtime_ns = certificate.stat().st_mtime_ns
             if refresh_at_s < now_s or mtime_ns != signed_mtime_ns:
-                # Imported here, because clients do not need it, and it takes 100 ms.
-                from quiesce_core.server.signed_tokens import sign_token
-
+                # Only a machine with the server distribution has the certificate of a daemon.
+                sign_token = importlib.import_module("quiesce_core.server.signed_tokens").sign_token
                 token = sign_token(certificate, directory / KEY)
                 refresh_at_s, signed_mtime_ns = now_s + _TOKEN_REFRESH_S, mtime_ns
         except (FileUnusable, OSError) as error:
@@ -142,14 +136,7 @@ class Credentials:
 
 
 def _warn_reload_failed(error: Exception) -> None:
-    _get_logger().warning("changed certificates are not used yet, but those from before", error=str(error))
-
-
-def _get_logger() -> Any:
-    # Imported here, because clients hardly ever log, and structlog takes a third of their start.
-    import structlog
-
-    return structlog.get_logger(__name__)
+    logging.getLogger(__name__).warning("changed certificates are not used yet, but those from before: %s", error)
 
 
 _process_credentials: Credentials | None = None
@@ -221,28 +208,6 @@ def use_certificates(directory: Path) -> None:
     os.environ[_CERTIFICATES_VARIABLE] = str(directory)
 
 
-def diagnose_own_certificate() -> str:
-    """Return the reason why other daemons refuse the certificate of this one. Empty: there is none to be seen here."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
-        return ""
-    from quiesce_core.server.signed_tokens import sign_token, verify_token
-
-    try:
-        verify_token(
-            sign_token(credentials.directory / CERTIFICATE, credentials.directory / KEY), credentials.load_authorities()
-        )
-    except (NotAuthenticated, FileUnusable) as error:
-        return error.fields["detail"]
-    return ""
-
-
-def check_own_certificate() -> None:
-    """Log an error if other daemons will refuse the certificate. It may be replaced without a restart."""
-    if reason := diagnose_own_certificate():
-        _get_logger().error("other daemons refuse the calls of this one", reason=reason)
-
-
 def trust_authority(authority: Path, token: str = "") -> None:
     """Let all connections of this process trust an authority, and present the token of a user. Raises FileUnusable."""
     global _process_credentials  # noqa: PLW0603
@@ -255,93 +220,10 @@ def build_auth_metadata(credentials: Credentials | None) -> Metadata:
     return () if effective is None else effective.build_auth_metadata()
 
 
-def create_authorizer() -> Authorizer | None:
-    """Return the guard for a server of this process, or None if its connections are not encrypted."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
-        return None
-    from quiesce_core.server.access import Authorizer
-
-    return Authorizer(credentials.load_authorities)
-
-
-def read_certificate_expiry_s() -> float | None:
-    """Return when the certificate of this process expires, in Unix seconds. None: it has none, or none can be read."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
-        return None
-    # Imported here, because clients do not need it.
-    from cryptography import x509
-
-    try:
-        certificate = x509.load_pem_x509_certificate(read_file(credentials.directory / CERTIFICATE))
-    except (FileUnusable, ValueError):
-        return None
-    return certificate.not_valid_after_utc.timestamp()
-
-
-def create_server_credentials() -> grpc.ServerCredentials | None:
-    """Return the credentials of a port for clients, or None for plain text."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
-        return None
-    directory = credentials.directory
-
-    def read_key_and_certificate() -> tuple[bytes, bytes]:
-        return read_file(directory / KEY), read_file(directory / CERTIFICATE)
-
-    active_pair, last_handshake_s = read_key_and_certificate(), 0.0
-
-    def reload_if_changed() -> grpc.ServerCertificateConfiguration | None:
-        """Called for each new connection, by one thread of gRPC at a time. None: continue with the latest certificate.
-
-        When this function returns a certificate, gRPC frees the one from before. It does not check whether another
-        thread, whose call of this function has just ended, is still about to use it
-        (https://github.com/grpc/grpc/issues/36693). Then the process dies. So give such threads some time first. All
-        calls of the port wait too, once for each renewal.
-        """
-        nonlocal active_pair, last_handshake_s
-        try:
-            if read_key_and_certificate() != active_pair:
-                time.sleep(max(0.0, last_handshake_s + _REPLACE_DELAY_S - time.monotonic()))
-                active_pair = read_key_and_certificate()
-                return grpc.ssl_server_certificate_configuration([active_pair])
-        except FileUnusable as error:
-            _warn_reload_failed(error)
-        finally:
-            last_handshake_s = time.monotonic()
-        return None
-
-    return grpc.dynamic_ssl_server_credentials(
-        grpc.ssl_server_certificate_configuration([active_pair]),
-        reload_if_changed,  # type: ignore[arg-type]
-    )
-
-
 def create_channel_credentials(credentials: Credentials | None = None) -> grpc.ChannelCredentials | None:
     """Return the credentials for a connection to a daemon. None: plain text."""
     effective = credentials or get_process_credentials()
     return None if effective is None else grpc.ssl_channel_credentials(effective.load_authorities())
-
-
-def create_internal_server_context() -> ssl.SSLContext | None:
-    """Return the context of an internal port, or None for plain text. Callers must have a certificate, too."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
-        return None
-    context = credentials.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
-
-    def reload_ssl_context(connection: ssl.SSLObject, _name: str | None, _old_context: ssl.SSLContext) -> None:
-        connection.context = credentials.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
-
-    context.sni_callback = reload_ssl_context
-    return context
-
-
-def create_internal_client_context() -> ssl.SSLContext | None:
-    """Return the context for a connection to an internal port, or None for plain text."""
-    credentials = get_process_credentials()
-    return None if credentials is None else credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def read_file(path: Path) -> bytes:

@@ -23,8 +23,8 @@ from prometheus_client.registry import Collector
 
 from quiesce.errors import AddressInUse
 from quiesce.limits import METRICS_CONNECTIONS
-from quiesce.rpc.tls import read_certificate_expiry_s
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
+from quiesce_core.server.tls import read_certificate_expiry_s
 
 # Shorter than the ten seconds that Prometheus waits for an answer.
 _COLLECT_TIMEOUT_S = 8.0

@@ -18,9 +18,10 @@ from typing import Any
 
 import structlog
 
-from quiesce.rpc.tls import check_own_certificate, ignore_contexts, use_certificates
+from quiesce.rpc.tls import ignore_contexts, use_certificates
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.server.access import AUDIT_EVENT
+from quiesce_core.server.tls import check_own_certificate
 
 # The file descriptor. A test may have replaced `sys.stderr` with an object that has none.
 _STDERR = 2

@@ -22,11 +22,11 @@ from typing import Any, cast
 from urllib.parse import unquote
 
 import grpc.aio
+import structlog
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
-from quiesce.audit import AuditTrail
 from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, wrap_errors_after_change
 from quiesce.rpc.tls import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
@@ -65,6 +65,7 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEnt
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.record_pb2 import CombineRequest
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.audit_trail import AuditTrail
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Rights = frozenset[Right.ValueType]
@@ -229,6 +230,8 @@ class Authorizer:
 
     Args:
         authorities: returns the certificates of the authorities that issue the certificates of daemons.
+
+    Attributes:
         authenticate_user: returns the user of a token, or raises NotAuthenticated. Until it is set, only daemons may
             call.
     """
@@ -271,7 +274,7 @@ class Authorizer:
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
         if cached is None or cached[1] < time.time():
-            # Imported here, because most clients import this package too, and do not need it.
+            # Imported here, because it takes 100 ms, and a server without certificates does not need it.
             from quiesce_core.server.signed_tokens import verify_token
 
             name, expires_s = verify_token(token, self._authorities())
@@ -335,9 +338,6 @@ class MethodAccess:
     """Applies the guard of a server to one method. Without a guard, everybody may call it."""
 
     def __init__(self, authorizer: Authorizer | None, method: str) -> None:
-        # Imported here, because clients import this module too, and structlog takes a third of their start.
-        import structlog
-
         self._log = structlog.get_logger(AUDIT_EVENT)
         self._authorizer = authorizer
         self._method = method

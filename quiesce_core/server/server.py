@@ -1,4 +1,4 @@
-"""Creates all gRPC servers, with health service, reflection and limits, and all channels."""
+"""Creates all gRPC servers, with health service, reflection and limits."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from quiesce.errors import AddressInUse, ServerOverloaded
-from quiesce.limits import CHANNEL_OPTIONS, CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
-from quiesce.rpc import tls
+from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
+from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.admission import AdmissionControl
 from quiesce_core.server.measurements import RequestCounts
@@ -60,9 +60,9 @@ class RpcServer:
     Add services to `grpc`, which limits their calls, or to a separate `create_admission_control`.
 
     Args:
-        address: `host:port` to listen on.
+        address: `host:port` to listen on. Port 0 selects a free port.
         credentials: returns the certificate of the port; None: plain text.
-        authorizer: returns what checks the callers; None: everybody may call everything.
+        make_authorizer: returns what checks the callers; None: everybody may call everything.
     """
 
     def __init__(
@@ -154,22 +154,3 @@ def reserve_connection_limit() -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         return max(soft - RESERVED_FILES, soft // 4)
     return CONNECTIONS
-
-
-def open_server(address: str) -> RpcServer:
-    """Return a server for `host:port` that does not listen yet. Port 0 selects a free port."""
-    return RpcServer(address)
-
-
-def open_channel(address: str, credentials: tls.Credentials | None = None) -> grpc.aio.Channel:
-    """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
-
-    It trusts the authority of the credentials, or else that of this process. The calls must present them.
-    """
-    # Use a separate subchannel pool, because clients of different clusters must not share back-off.
-    options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
-    tls_credentials = tls.create_channel_credentials(credentials)
-    if tls_credentials is None:
-        return grpc.aio.insecure_channel(address, options=options)
-    options.append(("grpc.ssl_target_name_override", tls.DNS_NAME))
-    return grpc.aio.secure_channel(address, tls_credentials, options=options)

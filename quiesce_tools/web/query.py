@@ -13,10 +13,11 @@ from quiesce.client import AsyncClient
 from quiesce.errors import DeadlineExceeded, NotAuthenticated, ServerOverloaded
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
 from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
-from quiesce.rpc import RpcServer, get_max_response_bytes
 from quiesce.rpc.tls import AUTHORIZATION, BEARER, resolve_credentials
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.server import RpcServer
 from quiesce_tools.web.record_json import convert_json_parameters
 from quiesce_tools.web.sessions import WebSessions
 

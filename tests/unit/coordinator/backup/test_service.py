@@ -19,11 +19,11 @@ from coordinator.repositories.access import resolve_repository
 from coordinator.state.runs import BACKLOG, ProgressFeed
 from quiesce import errors
 from quiesce.client import Backups, Snapshots
-from quiesce.rpc import open_server
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce_core.repository import open_repository
+from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli.formatting import format_job
 from tests.unit.coordinator.fakes import (
     POLICY,
@@ -54,7 +54,7 @@ async def serving(
     cluster: FakeCluster, repository: str, name: str = "one"
 ) -> AsyncIterator[tuple[Coordinator, Backups]]:
     coordinator = Coordinator(cluster, repository, name)
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)

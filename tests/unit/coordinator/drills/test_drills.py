@@ -21,10 +21,10 @@ from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_to_message, spec_from_message
 from quiesce import errors
 from quiesce.client import Drills as Client
-from quiesce.rpc import open_server
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import read_verified_times
+from quiesce_core.server.server import RpcServer
 from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
 from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
 from tests.waiting import until
@@ -115,7 +115,7 @@ async def coordinator(repository: str, tmp_path: Path) -> AsyncIterator[Coordina
 
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator) -> AsyncIterator[Client]:
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     service = DrillsService(
         drills=coordinator.drills,
         scheduler=coordinator.scheduler,

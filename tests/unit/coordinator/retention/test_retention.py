@@ -34,10 +34,10 @@ from quiesce import errors
 from quiesce.client import Retention, Snapshots
 from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
-from quiesce.rpc import open_server
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from tests.unit.coordinator.fakes import FakeCluster, make_draft, make_pruner, make_snapshots_service, new_repository
 from tests.waiting import until
@@ -99,7 +99,7 @@ class Coordinator:
 @pytest.fixture
 async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Retention]]:
     coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     retention_pb2_grpc.add_RetentionServicer_to_server(
         RetentionService(pruner=coordinator.keeper, locate=lambda name: name or coordinator.repository), server.grpc
     )

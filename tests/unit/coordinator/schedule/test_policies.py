@@ -22,10 +22,10 @@ from quiesce import errors
 from quiesce.client import Policies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
-from quiesce.rpc import open_server
 from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.database_pb2 import Database
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.unit.coordinator.drills.fakes import NoRuns
 from tests.unit.coordinator.fakes import FakeCluster, LeadingJobs, make_draft, new_repository, new_threads
@@ -91,7 +91,7 @@ class Coordinator:
 
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[Policies]:
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     policy_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     port = await server.start([POLICIES_SERVICE])
     await coordinator.start(leads=leads)

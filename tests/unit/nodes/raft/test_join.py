@@ -21,8 +21,8 @@ from quiesce.errors import (
     PeersUnreachable,
     WrongCluster,
 )
-from quiesce.rpc import open_server
 from quiesce.v1 import node_pb2, node_pb2_grpc
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 
@@ -126,7 +126,7 @@ class FakeMemberService(node_pb2_grpc.NodeServicer):
 
 
 async def run_join(data, *answers, **more):
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     node_pb2_grpc.add_NodeServicer_to_server(FakeMemberService(*answers), server.grpc)
     port = await server.start([])
     try:

@@ -36,8 +36,9 @@ from quiesce.errors import (
     SnapshotWorkerFailed,
     WrongCluster,
 )
-from quiesce.rpc import from_rpc_error, open_channel, open_server
+from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
+from quiesce_core.server.server import RpcServer
 from tests.simulation.engine import SimulatedIterator, Table
 from tests.waiting import until
 
@@ -360,7 +361,7 @@ async def test_node_awaiting_restore(tmp_path):
         progress(node_pb2.RestoreProgress(pages_done=3))
         loaded.append(identity)
 
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     port = server.listen()
     service = RestoringService(node_id=2, address="h:2", data=tmp_path, version="1", load=load, started_ms=5)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)

@@ -10,7 +10,6 @@ import grpc.aio
 
 from nodes.store.schema import DatabaseSchema
 from quiesce.errors import NotLeader, Overloaded, QuiesceError, SessionExpired, WrongCluster
-from quiesce.rpc import open_server
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.server.server import RpcServer
@@ -96,7 +95,7 @@ class FakeNode:
         self.address = "127.0.0.1:0"
 
     async def start(self) -> None:
-        server = open_server(self.address)
+        server = RpcServer(self.address)
         record_pb2_grpc.add_RecordsServicer_to_server(_Records(self), server.grpc)
         node_pb2_grpc.add_NodeServicer_to_server(NodeService(self), server.grpc)
         database_pb2_grpc.add_DatabasesServicer_to_server(_Databases(self), server.grpc)

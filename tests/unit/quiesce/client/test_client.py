@@ -41,8 +41,8 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.records import RID, create
-from quiesce.rpc import open_server
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
+from quiesce_core.server.server import RpcServer
 from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
 from tests.waiting import until
 
@@ -522,7 +522,7 @@ class _Coordinator(backup_pb2_grpc.BackupsServicer, policy_pb2_grpc.PoliciesServ
 @pytest.fixture
 async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     found = [_Coordinator(silent=True), _Coordinator(silent=False)]
-    servers, ports = [open_server("127.0.0.1:0") for _ in found], []
+    servers, ports = [RpcServer("127.0.0.1:0") for _ in found], []
     for one, server in zip(found, servers, strict=True):
         backup_pb2_grpc.add_BackupsServicer_to_server(one, server.grpc)
         policy_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)

@@ -14,9 +14,9 @@ from quiesce.client import AsyncClient, Policies
 from quiesce.client.writes import STORED_ERRORS
 from quiesce.errors import EarlierWriteOpen, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion
 from quiesce.records import create
-from quiesce.rpc import open_server
 from quiesce.v1 import database_pb2, policy_pb2_grpc
 from quiesce_core.schema import constraints
+from quiesce_core.server.server import RpcServer
 from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
 
 WRITE = [create({}, class_name="P")]
@@ -114,7 +114,7 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
         async def Pause(self, _request: Any, _context: Any) -> Any:  # noqa: N802
             raise refusals.pop(0)
 
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     policy_pb2_grpc.add_PoliciesServicer_to_server(Refusing(), server.grpc)
     port = await server.start([])
     async with Policies(f"127.0.0.1:{port},localhost:{port}") as policies:

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from quiesce.client import AsyncClient
-from quiesce.rpc import open_server
 from quiesce.v1 import node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.database_pb2 import IndexField
+from quiesce_core.server.server import RpcServer
 from tests.unit.nodes.service.records_node import FakeRecordsNode
 from tests.unit.nodes.state.entries import (
     Replica,
@@ -81,7 +81,7 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
     cluster.cluster_id = "x"
     node = FakeNode(cluster, 1)
     cluster.nodes.append(node)
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     with ThreadPoolExecutor(4) as threads:
         services = server.create_admission_control(
             max_calls=100, refusal=RuntimeError, packed={"/quiesce.v1.Records/Scan"}

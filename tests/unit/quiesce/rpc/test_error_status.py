@@ -20,9 +20,11 @@ from quiesce.errors import (
     UnknownClass,
 )
 from quiesce.limits import MESSAGE_BYTES, RESPONSE_BYTES
-from quiesce.rpc import from_rpc_error, get_max_response_bytes, open_server, paginate
+from quiesce.rpc import from_rpc_error
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.database_pb2 import Database, GetDatabaseRequest, ListDatabasesRequest, ListDatabasesResponse
+from quiesce_core.server.admission import get_max_response_bytes, paginate
+from quiesce_core.server.server import RpcServer
 
 DATABASES = [Database(name=f"d{number}", preserved={"x": bytes(100 * number)}) for number in range(30)]
 
@@ -91,7 +93,7 @@ class FailingServicer(node_pb2_grpc.NodeServicer):
 
 async def call_failing_server(error: QuiesceError) -> AioRpcError:
     """Return what a caller without our client library gets."""
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     node_pb2_grpc.add_NodeServicer_to_server(FailingServicer(error), server.grpc)
     port = await server.start(["quiesce.v1.Node"])
     try:

@@ -23,12 +23,13 @@ from quiesce.errors import (
     ServerOverloaded,
 )
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
-from quiesce.rpc import RpcServer, from_rpc_error, open_channel, open_server, tls
+from quiesce.rpc import from_rpc_error, open_channel, tls
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
 from quiesce_core.server import access, admission
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
+from quiesce_core.server.server import RpcServer
 from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
@@ -75,7 +76,7 @@ class ServerFixture:
         packed: Container[str] = (),
     ) -> None:
         self.records = Records()
-        self.server = open_server("127.0.0.1:0")
+        self.server = RpcServer("127.0.0.1:0")
         self.intake = self.server.create_admission_control(
             max_calls=max_calls, refusal=_refusal, admit=admit, latencies=latencies, packed=packed
         )

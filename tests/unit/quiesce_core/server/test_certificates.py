@@ -14,6 +14,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.rpc import tls
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import add_authority, create_authority, issue_certificate, remove_old_authority
+from quiesce_core.server.tls import check_own_certificate
 
 
 @pytest.fixture
@@ -82,5 +83,5 @@ def test_daemon_logs_invalid_own_certificate_at_start(
         (directory / "ca.crt").write_bytes((certificates / "other" / "ca.crt").read_bytes())
     monkeypatch.setattr(tls, "_process_credentials", tls.Credentials(directory / "ca.crt", directory=directory))
     with capture_logs() as logs:
-        tls.check_own_certificate()
+        check_own_certificate()
     assert [reason in line["reason"] for line in logs] == ([True] if reason else [])

@@ -23,9 +23,10 @@ from coordinator.transfer.service import _CHUNK_BYTES
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_BYTES, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
-from quiesce.rpc import from_rpc_error, open_channel, open_server
+from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.database_pb2 import GetDatabaseRequest
 from quiesce_core.server.access import ROLE_RIGHTS
+from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 
 MODULES = [module.name for module in pkgutil.iter_modules(quiesce.v1.__path__) if module.name.endswith("_pb2")]
@@ -169,7 +170,7 @@ def _shape(method: MethodDescriptor) -> str:
 
 @pytest.fixture
 async def oversized() -> AsyncIterator[grpc.aio.Channel]:
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     server.grpc.add_generic_rpc_handlers([OversizedHandler()])
     async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
         yield channel
@@ -203,7 +204,7 @@ async def test_a_client_without_proto_files_can_send_json() -> None:
             request = json_format.Parse('{"name": "people"}', message_factory.GetMessageClass(method.input_type)())
             assert request.SerializeToString() == GetDatabaseRequest(name="people").SerializeToString()
 
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     await asyncio.to_thread(look, await server.start([one.full_name for one in SERVICES]))
     await server.stop(0)
 

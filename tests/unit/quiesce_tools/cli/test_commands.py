@@ -16,10 +16,10 @@ import pytest
 from click.testing import CliRunner
 
 from quiesce.errors import ExitCode, InvalidRequest, NotServing, SeveralClusters, Unavailable, UnknownNode
-from quiesce.rpc import open_server
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import policies, snapshots
 from quiesce_tools.cli.formatting import build_snapshot_properties
@@ -158,7 +158,7 @@ def test_every_command_of_this_package_loads() -> None:
 @pytest.fixture
 async def address() -> AsyncIterator[str]:
     """A server that serves as a process, and one of whose services does not."""
-    server = open_server("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0")
     await server.set_serving("", True)
     await server.set_serving("quiesce.v1.Records", False)
     yield f"127.0.0.1:{await server.start([])}"

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from quiesce import audit
-from quiesce.audit import NOT_RECORDED, REFUSED, AuditTrail
 from quiesce.errors import InvalidRequest, NoLeader
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_SOURCES
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditEntry
+from quiesce_core.server import audit_trail
+from quiesce_core.server.audit_trail import NOT_RECORDED, REFUSED, AuditTrail
 
 
 def refusal(source: str = "10.0.0.1") -> AuditEntry:
@@ -53,8 +53,8 @@ def test_entries_above_the_limit_are_counted() -> None:
 
 
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "_PAUSE_S", 0)
-    monkeypatch.setattr(audit, "_MAX_REFUSED_S", 0)
+    monkeypatch.setattr(audit_trail, "_PAUSE_S", 0)
+    monkeypatch.setattr(audit_trail, "_MAX_REFUSED_S", 0)
     trail, sent, done = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:

@@ -1,0 +1,149 @@
+"""The entries of the audit log that a daemon has not sent to the cluster yet.
+
+`access.py` makes an entry for each call that belongs into the log. `AuditTrail` sends the entries to the leader, in the
+background. `nodes/state/audit.py` adds them to the replicated state. See docs/decisions/0064.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import structlog
+
+from quiesce.errors import DeadlineExceeded, LevelTooLow, OutcomeUnknown
+from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_SOURCES
+from quiesce.text import clock_ms
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AppendAuditEntriesRequest, AuditEntry
+
+# The results of entries that stand for calls without details.
+NOT_RECORDED, REFUSED = "NOT_RECORDED", "REFUSED"
+_REQUEST_BYTES = 64 << 10
+_MINUTE_MS = 60_000
+_POLL_S, _PAUSE_S = 5.0, 1.0
+# How long a daemon that stops tries to send the last entries.
+_SHUTDOWN_FLUSH_S = 1.0
+# A request is given up if the cluster refuses it for this long, because all later entries wait for it. A leader of an
+# earlier version refuses all requests until it is upgraded.
+_MAX_REFUSED_S = 3_600.0
+# These errors are no refusals.
+_TRANSIENT_ERRORS = (DeadlineExceeded, LevelTooLow, OutcomeUnknown)
+
+
+@dataclass(slots=True)
+class _Refusals:
+    """Equal refusals. `sent_minute` is the minute in which the last entry for them was sent."""
+
+    pending_entry: AuditEntry | None = None
+    sent_minute: int = 0
+
+
+class AuditTrail:
+    """The entries that a daemon has not sent to the cluster yet.
+
+    A call never waits for the cluster: it leaves its entry here. The memory is bounded. If the cluster has no leader
+    for long, or if the daemon is killed, entries are lost. They are still in the daemon's own log.
+    """
+
+    def __init__(self, now_ms: Callable[[], int] = clock_ms) -> None:
+        self._log = structlog.get_logger("audit log")
+        self._now_ms = now_ms
+        self._entries: deque[AuditEntry] = deque()
+        self._refusals: dict[tuple[str, str, str, str], _Refusals] = {}
+        # The request that is being sent.
+        self._request: AppendAuditEntriesRequest | None = None
+        self._added = asyncio.Event()
+
+    def add(self, entry: AuditEntry) -> None:
+        """Add an entry."""
+        if len(self._entries) >= AUDIT_PENDING_ENTRIES:
+            self.count_refusal(AuditEntry(result=NOT_RECORDED, count=entry.count))
+            return
+        self._entries.append(entry)
+        self._added.set()
+
+    def count_refusal(self, entry: AuditEntry) -> None:
+        """Add a refused call. Equal ones get one entry per minute, so that a stranger cannot fill the log."""
+        key = entry.user, entry.source, entry.call, entry.result
+        if entry.source and key not in self._refusals and len(self._refusals) >= AUDIT_SOURCES:
+            entry, key = AuditEntry(result=REFUSED, count=entry.count), ("", "", "", REFUSED)
+        refusals = self._refusals.get(key)
+        if refusals is None:
+            refusals = self._refusals[key] = _Refusals()
+            self._added.set()
+        if refusals.pending_entry is None:
+            entry.chain, entry.time_ms = AUDIT_CHAIN_ACCESS, self._now_ms()
+            refusals.pending_entry = entry
+        else:
+            refusals.pending_entry.count += entry.count
+
+    def pop_batch(self) -> list[AuditEntry]:
+        """Remove and return the next entries to send."""
+        self._entries.extend(self._pop_due_refusals(self._now_ms() // _MINUTE_MS))
+        batch, batch_bytes = list[AuditEntry](), 0
+        while self._entries and batch_bytes < _REQUEST_BYTES:
+            batch.append(self._entries.popleft())
+            batch_bytes += batch[-1].ByteSize()
+        return batch
+
+    def _pop_due_refusals(self, minute: int) -> Iterator[AuditEntry]:
+        for key, refusals in list(self._refusals.items()):
+            if refusals.sent_minute == minute:
+                continue
+            if refusals.pending_entry is None:
+                del self._refusals[key]
+                continue
+            yield refusals.pending_entry
+            refusals.pending_entry, refusals.sent_minute = None, minute
+
+    async def run(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:
+        """Send the entries with `send`, in their order, until cancelled. Then send what is left, if that is fast."""
+        try:
+            while True:
+                self._added.clear()
+                await self._flush_entries(send)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_POLL_S):
+                        await self._added.wait()
+        finally:
+            # Also the refusals of this minute.
+            self._entries.extend(self._pop_due_refusals(-1))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_SHUTDOWN_FLUSH_S):
+                    await self._flush_entries(send)
+
+    async def _flush_entries(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:
+        while True:
+            if self._request is None:
+                if not (entries := self.pop_batch()):
+                    return
+                self._request = AppendAuditEntriesRequest(id=os.urandom(16), entries=entries)
+            # If this is cancelled, the next call repeats the same request, because the cluster may have it already.
+            await self._send_with_retries(self._request, send)
+            self._request = None
+
+    async def _send_with_retries(
+        self, request: AppendAuditEntriesRequest, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]
+    ) -> None:
+        started_s, has_warned = time.monotonic(), False
+        while True:
+            try:
+                await send(request)
+                return
+            except Exception as error:  # noqa: BLE001 — whatever it is, a daemon does not end for it
+                is_transient = isinstance(error, _TRANSIENT_ERRORS) or getattr(error, "retryable", False)
+                if not is_transient and time.monotonic() - started_s >= _MAX_REFUSED_S:
+                    self._log.exception("entries not recorded", entries=len(request.entries))
+                    self.count_refusal(
+                        AuditEntry(result=NOT_RECORDED, count=sum(entry.count for entry in request.entries))
+                    )
+                    return
+                if not has_warned:
+                    self._log.warning("entries not recorded yet", entries=len(request.entries), error=str(error))
+                has_warned = True
+            await asyncio.sleep(_PAUSE_S)
