@@ -19,7 +19,7 @@ from benchmarks.etcd.client import EtcdClient
 from benchmarks.etcd.cluster import EtcdCluster
 from benchmarks.measure import closed_loop
 from benchmarks.records import CLASS, DATABASE, body, key
-from quiesce import RID, AsyncClient, Backups
+from quiesce import RID, AsyncBackups, AsyncClient
 from quiesce.errors import Unavailable
 from quiesce.records import create, update
 from quiesce.rpc import open_channel
@@ -109,7 +109,7 @@ class QuiesceSystem:
         self._stack.callback(self.cluster.stop)
         await asyncio.to_thread(self.cluster.start)
         self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout_s=TIMEOUT_S))
-        self.backups = await self._stack.enter_async_context(Backups(self.cluster.coordinator_address))
+        self.backups = await self._stack.enter_async_context(AsyncBackups(self.cluster.coordinator_address))
         await self.client.create_database(DATABASE)
         await self.client.alter_schema(
             DATABASE, [database_pb2.SchemaChange(create_class=database_pb2.ClassDefinition(name=CLASS))]

@@ -35,7 +35,7 @@ from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
 from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
-from quiesce.client import Admin, AsyncClient, Users
+from quiesce.client import AsyncAdmin, AsyncClient, AsyncUsers
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
@@ -105,7 +105,7 @@ def make_transfers(config: CoordinatorConfig) -> TransferService:
 
 
 @contextlib.asynccontextmanager
-async def _connect_to_new_nodes(addresses: list[str]) -> AsyncIterator[Admin]:
+async def _connect_to_new_nodes(addresses: list[str]) -> AsyncIterator[AsyncAdmin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
     async with AsyncClient(addresses) as client:
         yield client.admin
@@ -326,7 +326,7 @@ _MAX_CACHED_TOKENS = 1_000
 class CallerCache:
     """Asks the cluster for the user of a token, and remembers the answer for some seconds."""
 
-    def __init__(self, users: Users) -> None:
+    def __init__(self, users: AsyncUsers) -> None:
         self._users = users
         self._cache: dict[str, tuple[Caller, float]] = {}
 

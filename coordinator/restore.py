@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
@@ -34,7 +34,7 @@ def check_members(members: Sequence[Member]) -> None:
             raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
 
 
-async def check_awaiting_restore(nodes: Admin, members: Sequence[Member]) -> None:
+async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -> None:
     """Check that every member waits for a restore, before any of them is changed.
 
     Raises:
@@ -58,7 +58,7 @@ async def check_awaiting_restore(nodes: Admin, members: Sequence[Member]) -> Non
 
 
 async def restore_cluster(
-    nodes: Admin, request: RestoreNodeRequest, *, idle_s: float
+    nodes: AsyncAdmin, request: RestoreNodeRequest, *, idle_s: float
 ) -> AsyncIterator[RestoreProgress]:
     """Load the snapshot into all members, and yield the progress of each. The last item of each member is `done`.
 

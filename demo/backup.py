@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from demo.running import Cluster
-from quiesce import AsyncClient, Backups, Snapshots
+from quiesce import AsyncBackups, AsyncClient, AsyncSnapshots
 from quiesce.text import format_size, format_time_of_day
 from quiesce.v1 import backup_pb2, node_pb2
 
@@ -33,8 +33,8 @@ async def take_backup(cluster: Cluster, console: Console, *, node_id: int) -> Ba
     """Take a backup of `node_id`, 0 for whichever the coordinator chooses, and show how it goes."""
     started = time.time()
     async with (
-        Backups(cluster.coordinator) as backups,
-        Snapshots(cluster.coordinator) as snapshots,
+        AsyncBackups(cluster.coordinator) as backups,
+        AsyncSnapshots(cluster.coordinator) as snapshots,
         AsyncClient(cluster.addresses.split(",")) as client,
     ):
         job = await _follow(backups, node_id, console)
@@ -63,7 +63,7 @@ async def take_backup(cluster: Cluster, console: Console, *, node_id: int) -> Ba
     )
 
 
-async def _follow(backups: Backups, node_id: int, console: Console) -> backup_pb2.Job:
+async def _follow(backups: AsyncBackups, node_id: int, console: Console) -> backup_pb2.Job:
     job = backup_pb2.Job()
     columns = (
         TextColumn("  {task.description:<24}"),

@@ -12,28 +12,34 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from quiesce.client import (
+        AsyncBackups,
         AsyncClient,
+        AsyncDrills,
+        AsyncPolicies,
+        AsyncRetention,
+        AsyncSnapshots,
+        AsyncTransfers,
         Backups,
-        BlockingBackups,
-        BlockingDrills,
-        BlockingPolicies,
-        BlockingSnapshots,
         Client,
         Drills,
         Policies,
+        Retention,
         Snapshots,
+        Transfers,
     )
     from quiesce.errors import DuplicateKey, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion
     from quiesce.records import RID, Document, Record, create, delete, expect, expect_free_key, update
 
 __all__ = [
     "RID",
+    "AsyncBackups",
     "AsyncClient",
+    "AsyncDrills",
+    "AsyncPolicies",
+    "AsyncRetention",
+    "AsyncSnapshots",
+    "AsyncTransfers",
     "Backups",
-    "BlockingBackups",
-    "BlockingDrills",
-    "BlockingPolicies",
-    "BlockingSnapshots",
     "Client",
     "Document",
     "Drills",
@@ -43,8 +49,10 @@ __all__ = [
     "Policies",
     "QuiesceError",
     "Record",
+    "Retention",
     "Snapshots",
     "StaleVersion",
+    "Transfers",
     "__version__",
     "create",
     "delete",

@@ -13,7 +13,7 @@ from typing import Self
 import structlog
 
 from coordinator.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DamagedStore,
@@ -45,7 +45,7 @@ POLL_S = 0.1
 UNREACHABLE_GRACE_S = 3.0
 
 
-async def survey_cluster(nodes: Admin) -> ClusterSurvey:
+async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
     """Return the state of all voters, the leader and the lease.
 
     Raises:
@@ -76,7 +76,7 @@ def _will_level_rise(responses: list[tuple[Member, NodeStatus | QuiesceError]]) 
     )
 
 
-async def read_majority_clock_ms(nodes: Admin) -> int:
+async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
     """Return the Unix milliseconds that the clocks of most nodes that answer have reached; 0: unknown.
 
     Raises:
@@ -87,7 +87,7 @@ async def read_majority_clock_ms(nodes: Admin) -> int:
 
 
 async def find_nodes_without_access(
-    nodes: Admin, repository: str, protection: RepositoryProtection, node_id: int
+    nodes: AsyncAdmin, repository: str, protection: RepositoryProtection, node_id: int
 ) -> list[tuple[int, NodeCannotWrite]]:
     """Return the nodes that cannot write to a repository, each with its error.
 
@@ -192,12 +192,12 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
     )
 
 
-async def fetch_active_lease(nodes: Admin) -> CurrentLease | None:
+async def fetch_active_lease(nodes: AsyncAdmin) -> CurrentLease | None:
     """Return the lease in the leader's status, or None."""
     return get_active_lease(find_leader(await nodes.statuses()))
 
 
-async def await_drained(nodes: Admin, node_id: int, epoch: int) -> NodeStatus:
+async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int) -> NodeStatus:
     """Wait until a node is drained under the lease of `epoch`."""
 
     def is_drained(status: NodeStatus) -> bool:
@@ -206,7 +206,7 @@ async def await_drained(nodes: Admin, node_id: int, epoch: int) -> NodeStatus:
     return await _await_status(nodes, node_id, is_drained)
 
 
-async def await_checkpoint(nodes: Admin, node_id: int, epoch: int, index: int) -> NodeStatus:
+async def await_checkpoint(nodes: AsyncAdmin, node_id: int, epoch: int, index: int) -> NodeStatus:
     """Wait until a node has the checkpoint of `epoch`, which it takes at log index `index`.
 
     Raises:
@@ -224,12 +224,12 @@ async def await_checkpoint(nodes: Admin, node_id: int, epoch: int, index: int) -
     return await _await_status(nodes, node_id, has_checkpoint)
 
 
-async def await_serving(nodes: Admin, node_id: int) -> NodeStatus:
+async def await_serving(nodes: AsyncAdmin, node_id: int) -> NodeStatus:
     """Wait until a node serves clients again."""
     return await _await_status(nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING)
 
 
-async def _await_status(nodes: Admin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
+async def _await_status(nodes: AsyncAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
     loop = asyncio.get_running_loop()
     responded_at = loop.time()
     # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
@@ -271,7 +271,7 @@ class ReplicaVerification:
 
     def __init__(
         self,
-        nodes: Admin,
+        nodes: AsyncAdmin,
         node_ids: Sequence[int],
         request: ComputeContentIdRequest,
         *,

@@ -29,7 +29,7 @@ from typing import Self
 import structlog
 
 from coordinator.backup.model import CallLatency, ClientImpact, ClientLatency, LatencyPoint
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.text import clock_ms
@@ -313,7 +313,7 @@ class LatencyMonitor:
     A node that is too old to report latencies is asked once. After that it counts neither as answering nor as silent.
     """
 
-    def __init__(self, nodes: Admin, members: Sequence[int]) -> None:
+    def __init__(self, nodes: AsyncAdmin, members: Sequence[int]) -> None:
         self._nodes = nodes
         self._since = dict.fromkeys(members, 0)
 
@@ -379,7 +379,7 @@ class Pacer:
 
     def __init__(
         self,
-        nodes: Admin,
+        nodes: AsyncAdmin,
         monitor: LatencyMonitor,
         on_impact: Callable[[ClientImpact], None],
         *,

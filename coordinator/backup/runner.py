@@ -39,7 +39,7 @@ from coordinator.backup.replicas import ClusterSurvey, CurrentLease
 from coordinator.repositories.access import Repositories, SnapshotOrigin, decode_draft
 from coordinator.state.documents import StoredDocument
 from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DeadlineExceeded,
@@ -87,7 +87,7 @@ class BackupRunner:
         *,
         history: RunHistory[BackupJob],
         histories: LineageChecker,
-        nodes: Admin,
+        nodes: AsyncAdmin,
         repositories: Repositories,
         clock: Callable[[], ClockReading],
         new_snapshot_id: Callable[[], str],

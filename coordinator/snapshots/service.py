@@ -20,7 +20,7 @@ from coordinator.retention.planning import SnapshotDecision
 from coordinator.retention.pruner import Pruner
 from coordinator.state.runs import ProgressFeed
 from quiesce.addresses import to_client_address
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
 
 # gRPC determines the names and arguments of the handlers.
@@ -74,7 +74,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         histories: LineageChecker,
         locate: Callable[[str], str],
         clock: Callable[[], int],
-        connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[Admin]],
+        connect: Callable[[list[str]], contextlib.AbstractAsyncContextManager[AsyncAdmin]],
         idle_s: float,
     ) -> None:
         self._repositories = repositories

@@ -1,39 +1,50 @@
 """The client library: records and databases of a cluster, its nodes, and its coordinator.
 
-Start with `AsyncClient` in `client.py`; `Client` is its blocking form. `calls.py` sends each call to a suitable node
-and retries it. The library never imports the daemons, and raises only the errors of `quiesce.errors`.
+Start with `AsyncClient` in `client.py`. Each class `AsyncX` has a blocking form `X`. `calls.py` sends each call to a
+suitable node and retries it.
+
+The library never imports the daemons, and raises only the errors of `quiesce.errors`.
 """
 
-from quiesce.client.admin import Admin, AuditLog, Users
+from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.blocking import (
-    BlockingAdmin,
-    BlockingAuditLog,
-    BlockingBackups,
-    BlockingDrills,
-    BlockingPolicies,
-    BlockingRetention,
-    BlockingSnapshots,
-    BlockingUsers,
+    Admin,
+    AuditLog,
+    Backups,
     Client,
+    Drills,
+    Policies,
+    Retention,
+    Snapshots,
+    Transfers,
+    Users,
 )
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator import Backups, Drills, Policies, Retention, Snapshots, Transfers
-from quiesce.client.results import BlockingScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
+from quiesce.client.coordinator import (
+    AsyncBackups,
+    AsyncDrills,
+    AsyncPolicies,
+    AsyncRetention,
+    AsyncSnapshots,
+    AsyncTransfers,
+)
+from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
 
 __all__ = [
     "Admin",
+    "AsyncAdmin",
+    "AsyncAuditLog",
+    "AsyncBackups",
     "AsyncClient",
+    "AsyncDrills",
+    "AsyncPolicies",
+    "AsyncRetention",
+    "AsyncScan",
+    "AsyncSnapshots",
+    "AsyncTransfers",
+    "AsyncUsers",
     "AuditLog",
     "Backups",
-    "BlockingAdmin",
-    "BlockingAuditLog",
-    "BlockingBackups",
-    "BlockingDrills",
-    "BlockingPolicies",
-    "BlockingRetention",
-    "BlockingScan",
-    "BlockingSnapshots",
-    "BlockingUsers",
     "Client",
     "Drills",
     "GetResult",

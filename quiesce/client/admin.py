@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 STREAM_IDLE_S = 60.0
 
 
-class Admin:
+class AsyncAdmin:
     """Calls for operators and the coordinator. Use it as `AsyncClient.admin`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
@@ -425,7 +425,7 @@ class Admin:
         return members[node_id]
 
 
-class Users:
+class AsyncUsers:
     """Log-in, users and tokens. Use it as `AsyncClient.users`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
@@ -580,7 +580,7 @@ _CHAINS = (AUDIT_CHAIN_CALLS, AUDIT_CHAIN_ACCESS)
 _READ_OPERATION = "reading the audit log"
 
 
-class AuditLog:
+class AsyncAuditLog:
     """Who did what. Use it as `AsyncClient.audit`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
@@ -602,7 +602,7 @@ class AuditLog:
             AuditLogChanged: an entry is missing or changed, or two nodes have different entries.
         """
         copies, unreachable_ids, failure = dict[int, list[AuditEntry]](), list[int](), None
-        for member in (await Admin(self._calls).members()).members:
+        for member in (await AsyncAdmin(self._calls).members()).members:
             try:
                 copies[member.node_id] = await self._read_verified_entries(member.address)
             except AuditLogChanged as error:

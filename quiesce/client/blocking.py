@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from quiesce.client.admin import Admin, AuditLog, Users
+from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator import Backups, CoordinatorClient, Drills, Policies, Retention, Snapshots
+from quiesce.client.coordinator import (
+    AsyncBackups,
+    AsyncCoordinatorClient,
+    AsyncDrills,
+    AsyncPolicies,
+    AsyncRetention,
+    AsyncSnapshots,
+    AsyncTransfers,
+)
 from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.results import BlockingScan, Scan
+from quiesce.client.results import AsyncScan, Scan
 from quiesce.records import RID, Record
 
 if TYPE_CHECKING:
@@ -28,7 +38,7 @@ class _AsyncClosable(Protocol):
 
 AsyncClientT = TypeVar("AsyncClientT")
 ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
-CoordinatorClientT = TypeVar("CoordinatorClientT", bound=CoordinatorClient[Any])
+CoordinatorClientT = TypeVar("CoordinatorClientT", bound=AsyncCoordinatorClient[Any])
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
@@ -107,6 +117,17 @@ class Blocking(Generic[AsyncClientT]):
         self._async_client = async_client
 
 
+def _copy_signature(method: Callable[..., object], blocking_method: Any) -> None:
+    """Give the blocking form of a method its name, docstring and signature, for `help` and for editors."""
+    functools.update_wrapper(blocking_method, method)
+    blocking_method.__qualname__ = method.__qualname__.removeprefix("Async")
+    signature = inspect.signature(method)
+    # Annotations are texts. The blocking form of the type `AsyncX` is `X`.
+    return_type = signature.return_annotation.removeprefix("Async")
+    blocking_method.__annotations__ = {**method.__annotations__, "return": return_type}
+    blocking_method.__signature__ = signature.replace(return_annotation=return_type)
+
+
 def make_blocking_method(
     method: Callable[Concatenate[AsyncClientT, Parameters], Awaitable[Result]],
 ) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Result]:
@@ -118,7 +139,7 @@ def make_blocking_method(
 
         return self._thread.run(await_method())
 
-    call_blocking.__name__, call_blocking.__doc__ = method.__name__, method.__doc__
+    _copy_signature(method, call_blocking)
     return call_blocking
 
 
@@ -132,21 +153,19 @@ def make_blocking_iterator(
     ) -> Iterator[Result]:
         return _iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs))
 
-    iterate_blocking.__name__, iterate_blocking.__doc__ = method.__name__, method.__doc__
+    _copy_signature(method, iterate_blocking)
     return iterate_blocking
 
 
 def make_blocking_scan(
-    method: Callable[Concatenate[AsyncClientT, Parameters], Scan],
-) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], BlockingScan]:
+    method: Callable[Concatenate[AsyncClientT, Parameters], AsyncScan],
+) -> Callable[Concatenate[Blocking[AsyncClientT], Parameters], Scan]:
     """Return the blocking form of a method that scans. Each batch, not each record, takes a step in the loop."""
 
-    def scan_blocking(
-        self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs
-    ) -> BlockingScan:
-        return BlockingScan(_iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs).batches))
+    def scan_blocking(self: Blocking[AsyncClientT], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Scan:
+        return Scan(_iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs).batches))
 
-    scan_blocking.__name__, scan_blocking.__doc__ = method.__name__, method.__doc__
+    _copy_signature(method, scan_blocking)
     return scan_blocking
 
 
@@ -202,52 +221,52 @@ class BlockingClient(Blocking[ClosableT]):
             self._thread.close()
 
 
-class BlockingAdmin(Blocking[Admin]):
-    """The blocking form of Admin. Use it as `Client.admin`."""
+class Admin(Blocking[AsyncAdmin]):
+    """The blocking form of AsyncAdmin. Use it as `Client.admin`."""
 
-    members = make_blocking_method(Admin.members)
-    status = make_blocking_method(Admin.status)
-    statuses = make_blocking_method(Admin.statuses)
-    add_node = make_blocking_method(Admin.add_node)
-    promote_node = make_blocking_method(Admin.promote_node)
-    remove_node = make_blocking_method(Admin.remove_node)
-    change_node_address = make_blocking_method(Admin.change_node_address)
-    drain = make_blocking_method(Admin.drain)
-    renew_drain = make_blocking_method(Admin.renew_drain)
-    move_drain = make_blocking_method(Admin.move_drain)
-    take_over_drain = make_blocking_method(Admin.take_over_drain)
-    undrain = make_blocking_method(Admin.undrain)
-    checkpoint = make_blocking_method(Admin.checkpoint)
-    take_snapshot = make_blocking_iterator(Admin.take_snapshot)
-    compute_content_id = make_blocking_iterator(Admin.compute_content_id)
-    record_verification = make_blocking_method(Admin.record_verification)
-    delete_checkpoint = make_blocking_method(Admin.delete_checkpoint)
-    get_client_latency = make_blocking_method(Admin.get_client_latency)
-    set_worker_rate = make_blocking_method(Admin.set_worker_rate)
-    transfer_leadership = make_blocking_method(Admin.transfer_leadership)
-    hold_level = make_blocking_method(Admin.hold_level)
-    restore_node = make_blocking_iterator(Admin.restore_node)
-
-
-class BlockingUsers(Blocking[Users]):
-    """The blocking form of Users."""
-
-    log_in = make_blocking_method(Users.log_in)
-    who_am_i = make_blocking_method(Users.who_am_i)
-    create = make_blocking_method(Users.create)
-    update = make_blocking_method(Users.update)
-    set_password = make_blocking_method(Users.set_password)
-    delete = make_blocking_method(Users.delete)
-    list = make_blocking_method(Users.list)
-    create_token = make_blocking_method(Users.create_token)
-    revoke_tokens = make_blocking_method(Users.revoke_tokens)
+    members = make_blocking_method(AsyncAdmin.members)
+    status = make_blocking_method(AsyncAdmin.status)
+    statuses = make_blocking_method(AsyncAdmin.statuses)
+    add_node = make_blocking_method(AsyncAdmin.add_node)
+    promote_node = make_blocking_method(AsyncAdmin.promote_node)
+    remove_node = make_blocking_method(AsyncAdmin.remove_node)
+    change_node_address = make_blocking_method(AsyncAdmin.change_node_address)
+    drain = make_blocking_method(AsyncAdmin.drain)
+    renew_drain = make_blocking_method(AsyncAdmin.renew_drain)
+    move_drain = make_blocking_method(AsyncAdmin.move_drain)
+    take_over_drain = make_blocking_method(AsyncAdmin.take_over_drain)
+    undrain = make_blocking_method(AsyncAdmin.undrain)
+    checkpoint = make_blocking_method(AsyncAdmin.checkpoint)
+    take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)
+    compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
+    record_verification = make_blocking_method(AsyncAdmin.record_verification)
+    delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
+    get_client_latency = make_blocking_method(AsyncAdmin.get_client_latency)
+    set_worker_rate = make_blocking_method(AsyncAdmin.set_worker_rate)
+    transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)
+    hold_level = make_blocking_method(AsyncAdmin.hold_level)
+    restore_node = make_blocking_iterator(AsyncAdmin.restore_node)
 
 
-class BlockingAuditLog(Blocking[AuditLog]):
-    """The blocking form of AuditLog."""
+class Users(Blocking[AsyncUsers]):
+    """The blocking form of AsyncUsers."""
 
-    list_entries = make_blocking_method(AuditLog.list_entries)
-    verify = make_blocking_method(AuditLog.verify)
+    log_in = make_blocking_method(AsyncUsers.log_in)
+    who_am_i = make_blocking_method(AsyncUsers.who_am_i)
+    create = make_blocking_method(AsyncUsers.create)
+    update = make_blocking_method(AsyncUsers.update)
+    set_password = make_blocking_method(AsyncUsers.set_password)
+    delete = make_blocking_method(AsyncUsers.delete)
+    list = make_blocking_method(AsyncUsers.list)
+    create_token = make_blocking_method(AsyncUsers.create_token)
+    revoke_tokens = make_blocking_method(AsyncUsers.revoke_tokens)
+
+
+class AuditLog(Blocking[AsyncAuditLog]):
+    """The blocking form of AsyncAuditLog."""
+
+    list_entries = make_blocking_method(AsyncAuditLog.list_entries)
+    verify = make_blocking_method(AsyncAuditLog.verify)
 
 
 class Client(BlockingClient[AsyncClient]):
@@ -268,9 +287,9 @@ class Client(BlockingClient[AsyncClient]):
                 addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, name=name, token=token
             )
         )
-        self.admin = BlockingAdmin(self._thread, self._async_client.admin)
-        self.users = BlockingUsers(self._thread, self._async_client.users)
-        self.audit = BlockingAuditLog(self._thread, self._async_client.audit)
+        self.admin = Admin(self._thread, self._async_client.admin)
+        self.users = Users(self._thread, self._async_client.users)
+        self.audit = AuditLog(self._thread, self._async_client.audit)
 
     @property
     def cluster_id(self) -> str | None:
@@ -321,81 +340,90 @@ class Client(BlockingClient[AsyncClient]):
     publish_database = make_blocking_method(AsyncClient.publish_database)
 
 
-class BlockingCoordinatorClient(BlockingClient[CoordinatorClientT]):
+class CoordinatorClient(BlockingClient[CoordinatorClientT]):
     """The base of the blocking clients for a coordinator's services."""
 
     _async_class: type[CoordinatorClientT]
 
     def __init__(self, addresses: str, *, timeout_s: float | None = None, idle_s: float | None = None) -> None:
-        """Create a client. CoordinatorClient describes the arguments."""
+        """Create a client. AsyncCoordinatorClient describes the arguments."""
         super().__init__(lambda: self._async_class(addresses, timeout_s=timeout_s, idle_s=idle_s))
 
 
-class BlockingBackups(BlockingCoordinatorClient[Backups]):
-    """The blocking form of Backups."""
+class Backups(CoordinatorClient[AsyncBackups]):
+    """The blocking form of AsyncBackups."""
 
-    _async_class = Backups
+    _async_class = AsyncBackups
 
-    create = make_blocking_iterator(Backups.create)
-    preview = make_blocking_method(Backups.preview)
-    watch = make_blocking_iterator(Backups.watch)
-    cancel = make_blocking_method(Backups.cancel)
-    get = make_blocking_method(Backups.get)
-    list = make_blocking_method(Backups.list)
-
-
-class BlockingSnapshots(BlockingCoordinatorClient[Snapshots]):
-    """The blocking form of Snapshots."""
-
-    _async_class = Snapshots
-
-    list = make_blocking_method(Snapshots.list)
-    get = make_blocking_method(Snapshots.get)
-    list_repositories = make_blocking_method(Snapshots.list_repositories)
-    accept_repository = make_blocking_method(Snapshots.accept_repository)
-    verify = make_blocking_iterator(Snapshots.verify)
-    restore = make_blocking_iterator(Snapshots.restore)
-    delete = make_blocking_method(Snapshots.delete)
-    pin = make_blocking_method(Snapshots.pin)
-    unpin = make_blocking_method(Snapshots.unpin)
-    explain = make_blocking_method(Snapshots.explain)
-    confirm_new_history = make_blocking_method(Snapshots.confirm_new_history)
-    hand_over = make_blocking_method(Snapshots.hand_over)
+    create = make_blocking_iterator(AsyncBackups.create)
+    preview = make_blocking_method(AsyncBackups.preview)
+    watch = make_blocking_iterator(AsyncBackups.watch)
+    cancel = make_blocking_method(AsyncBackups.cancel)
+    get = make_blocking_method(AsyncBackups.get)
+    list = make_blocking_method(AsyncBackups.list)
 
 
-class BlockingPolicies(BlockingCoordinatorClient[Policies]):
-    """The blocking form of Policies."""
+class Snapshots(CoordinatorClient[AsyncSnapshots]):
+    """The blocking form of AsyncSnapshots."""
 
-    _async_class = Policies
+    _async_class = AsyncSnapshots
 
-    create = make_blocking_method(Policies.create)
-    update = make_blocking_method(Policies.update)
-    list = make_blocking_method(Policies.list)
-    get = make_blocking_method(Policies.get)
-    pause = make_blocking_method(Policies.pause)
-    resume = make_blocking_method(Policies.resume)
-    run = make_blocking_method(Policies.run)
-    delete = make_blocking_method(Policies.delete)
-    list_next_runs = make_blocking_method(Policies.list_next_runs)
-
-
-class BlockingDrills(BlockingCoordinatorClient[Drills]):
-    """The blocking form of Drills."""
-
-    _async_class = Drills
-
-    run = make_blocking_iterator(Drills.run)
-    list = make_blocking_method(Drills.list)
+    list = make_blocking_method(AsyncSnapshots.list)
+    get = make_blocking_method(AsyncSnapshots.get)
+    list_repositories = make_blocking_method(AsyncSnapshots.list_repositories)
+    accept_repository = make_blocking_method(AsyncSnapshots.accept_repository)
+    verify = make_blocking_iterator(AsyncSnapshots.verify)
+    restore = make_blocking_iterator(AsyncSnapshots.restore)
+    delete = make_blocking_method(AsyncSnapshots.delete)
+    pin = make_blocking_method(AsyncSnapshots.pin)
+    unpin = make_blocking_method(AsyncSnapshots.unpin)
+    explain = make_blocking_method(AsyncSnapshots.explain)
+    confirm_new_history = make_blocking_method(AsyncSnapshots.confirm_new_history)
+    hand_over = make_blocking_method(AsyncSnapshots.hand_over)
 
 
-class BlockingRetention(BlockingCoordinatorClient[Retention]):
-    """The blocking form of Retention."""
+class Policies(CoordinatorClient[AsyncPolicies]):
+    """The blocking form of AsyncPolicies."""
 
-    _async_class = Retention
+    _async_class = AsyncPolicies
 
-    plan = make_blocking_method(Retention.plan)
-    apply = make_blocking_method(Retention.apply)
-    collect = make_blocking_method(Retention.collect)
+    create = make_blocking_method(AsyncPolicies.create)
+    update = make_blocking_method(AsyncPolicies.update)
+    list = make_blocking_method(AsyncPolicies.list)
+    get = make_blocking_method(AsyncPolicies.get)
+    pause = make_blocking_method(AsyncPolicies.pause)
+    resume = make_blocking_method(AsyncPolicies.resume)
+    run = make_blocking_method(AsyncPolicies.run)
+    delete = make_blocking_method(AsyncPolicies.delete)
+    list_next_runs = make_blocking_method(AsyncPolicies.list_next_runs)
+
+
+class Drills(CoordinatorClient[AsyncDrills]):
+    """The blocking form of AsyncDrills."""
+
+    _async_class = AsyncDrills
+
+    run = make_blocking_iterator(AsyncDrills.run)
+    list = make_blocking_method(AsyncDrills.list)
+
+
+class Retention(CoordinatorClient[AsyncRetention]):
+    """The blocking form of AsyncRetention."""
+
+    _async_class = AsyncRetention
+
+    plan = make_blocking_method(AsyncRetention.plan)
+    apply = make_blocking_method(AsyncRetention.apply)
+    collect = make_blocking_method(AsyncRetention.collect)
+
+
+class Transfers(CoordinatorClient[AsyncTransfers]):
+    """The blocking form of AsyncTransfers."""
+
+    _async_class = AsyncTransfers
+
+    import_file = make_blocking_iterator(AsyncTransfers.import_file)
+    export = make_blocking_iterator(AsyncTransfers.export)
 
 
 async def _create_in_loop(create_client: Callable[[], Result]) -> Result:

@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Se
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce.client import schema
-from quiesce.client.admin import Admin, AuditLog, Users
+from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, Idempotency
 from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.results import GetResult, LookupResult, Scan, WriteResult, scan_batches
+from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult, scan_batches
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.errors import (
     FailedAfterChange,
@@ -81,9 +81,9 @@ class AsyncClient:
         self._calls = CallDispatcher(addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, token=token)
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
-        self.admin = Admin(self._calls)
-        self.users = Users(self._calls)
-        self.audit = AuditLog(self._calls)
+        self.admin = AsyncAdmin(self._calls)
+        self.users = AsyncUsers(self._calls)
+        self.audit = AsyncAuditLog(self._calls)
 
     async def __aenter__(self) -> Self:
         return self
@@ -195,7 +195,7 @@ class AsyncClient:
         limit: int = 0,
         resume: bool = False,
         timeout_s: float | None = None,
-    ) -> Scan:
+    ) -> AsyncScan:
         """Read the records of a class with its subclasses, of a record cluster, or of the whole database, one by one.
 
         The records are ordered by their ids, and all are as of one log index: `log_index` of the returned iterator.
@@ -212,7 +212,7 @@ class AsyncClient:
                 Without this, a scan that breaks after its first records raises NoAnswer.
             timeout_s: seconds to wait for each part of the answer (default: the client's timeout).
         """
-        return Scan(
+        return AsyncScan(
             self.scan_packed(
                 database,
                 class_name=class_name,

@@ -1,6 +1,6 @@
 """The clients for a coordinator's services: backups, snapshots, policies, retention, restore drills and transfers.
 
-Several coordinators may run, of which one leads. `CoordinatorClient` finds the one that leads.
+Several coordinators may run, of which one leads. `AsyncCoordinatorClient` finds the one that leads.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ _REWATCH_PAUSE_S = 0.5
 _CHUNK_BYTES = 1 << 20
 
 
-class CoordinatorClient(Generic[Stub]):
+class AsyncCoordinatorClient(Generic[Stub]):
     """A client of one or several coordinators, of which one leads. It connects on first use."""
 
     # Creates the stub of the service.
@@ -229,7 +229,7 @@ class CoordinatorClient(Generic[Stub]):
         self._address = error.fields.get("leader_address") or addresses[(index + 1) % len(addresses)]
 
 
-class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
+class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
     """A client for the backups of a coordinator. Closing a stream of progress does not stop the job."""
 
     _make_stub = backup_pb2_grpc.BackupsStub
@@ -355,7 +355,7 @@ class Backups(CoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         return [job for page in pages for job in page.jobs]
 
 
-class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
+class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
     """A client for the snapshots in repositories. An empty `repository` is the coordinator's default."""
 
     _make_stub = snapshot_pb2_grpc.SnapshotsStub
@@ -522,7 +522,7 @@ class Snapshots(CoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStub"]):
         )
 
 
-class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
+class AsyncPolicies(AsyncCoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
     """A client for the policies of a coordinator. Methods raise UnknownPolicy if no policy has the given name."""
 
     _make_stub = policy_pb2_grpc.PoliciesStub
@@ -624,7 +624,7 @@ class Policies(CoordinatorClient["policy_pb2_grpc.PoliciesAsyncStub"]):
         ]
 
 
-class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
+class AsyncRetention(AsyncCoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
     """A client for the retention of snapshots. An empty `repository` is the coordinator's default."""
 
     _make_stub = retention_pb2_grpc.RetentionStub
@@ -660,7 +660,7 @@ class Retention(CoordinatorClient["retention_pb2_grpc.RetentionAsyncStub"]):
         )
 
 
-class Drills(CoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
+class AsyncDrills(AsyncCoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
     """A client for the restore drills of a coordinator."""
 
     _make_stub = drill_pb2_grpc.DrillsStub
@@ -711,7 +711,7 @@ class _UploadWindow:
             await self._advanced.wait()
 
 
-class Transfers(CoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
+class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
     """A client for imports and exports through a coordinator. If there are several, it uses the first one."""
 
     _make_stub = transfer_pb2_grpc.TransfersStub

@@ -62,7 +62,7 @@ class WriteResult(list[WrittenRecord]):
         )
 
 
-class Scan(AsyncIterator[Record]):
+class AsyncScan(AsyncIterator[Record]):
     """The records of a scan, one by one. `log_index` is that of the last record: 0 before the first one."""
 
     def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
@@ -82,8 +82,8 @@ class Scan(AsyncIterator[Record]):
         await self.batches.aclose()
 
 
-class BlockingScan(Iterator[Record]):
-    """The blocking form of Scan."""
+class Scan(Iterator[Record]):
+    """The blocking form of AsyncScan."""
 
     def __init__(self, batches: Generator[bytes, None, None]) -> None:
         """Read the records from serialized messages ScanResponse."""

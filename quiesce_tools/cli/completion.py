@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 import click
 from click.shell_completion import CompletionItem
 
-from quiesce.client import AsyncClient, Backups, Policies, Snapshots
+from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, AsyncSnapshots
 from quiesce.errors import QuiesceError
 from quiesce_tools.cli.options import resolve_addresses
 
@@ -65,19 +65,19 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
     repository = ctx.params.get("repository") or ""
     if repository and not is_repository_name(repository):
         return [LATEST, *sorted(open_repository(repository).list_snapshot_ids(), reverse=True)]
-    async with Snapshots(resolve_addresses(ctx, "coordinator")) as snapshots:
+    async with AsyncSnapshots(resolve_addresses(ctx, "coordinator")) as snapshots:
         return [LATEST, *sorted((summary.id for summary in await snapshots.list(repository)), reverse=True)]
 
 
 @_make_completer
 async def complete_jobs(ctx: click.Context) -> Iterable[object]:
     """Complete the id of a backup, the newest first."""
-    async with Backups(resolve_addresses(ctx, "coordinator")) as backups:
+    async with AsyncBackups(resolve_addresses(ctx, "coordinator")) as backups:
         return [job.id for job in await backups.list()]
 
 
 @_make_completer
 async def complete_policies(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a policy."""
-    async with Policies(resolve_addresses(ctx, "coordinator")) as client:
+    async with AsyncPolicies(resolve_addresses(ctx, "coordinator")) as client:
         return [policy.spec.name for policy in await client.list()]

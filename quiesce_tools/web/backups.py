@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from quiesce.client import Backups, Policies, Retention, Snapshots
+from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
 from quiesce.errors import QuiesceError, UnknownRepository
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.text import DAY_MS, clock_ms
@@ -69,10 +69,10 @@ class BackupReader:
     """Reads from the coordinator with the rights of one user."""
 
     def __init__(self, addresses: str, token: str) -> None:
-        self._backups = Backups(addresses, token=token)
-        self._policies = Policies(addresses, token=token)
-        self._snapshots = Snapshots(addresses, token=token, timeout_s=STATUS_REQUEST_S)
-        self._retention = Retention(addresses, token=token, timeout_s=STATUS_REQUEST_S)
+        self._backups = AsyncBackups(addresses, token=token)
+        self._policies = AsyncPolicies(addresses, token=token)
+        self._snapshots = AsyncSnapshots(addresses, token=token, timeout_s=STATUS_REQUEST_S)
+        self._retention = AsyncRetention(addresses, token=token, timeout_s=STATUS_REQUEST_S)
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from quiesce import BlockingPolicies
-from quiesce.client import BlockingDrills
+from quiesce import Policies
+from quiesce.client import Drills
 from quiesce.errors import PolicyExists, QuiesceError
 from quiesce.v1 import policy_pb2
 from quiesce_core.repository import open_repository, verify_snapshot
@@ -32,7 +32,7 @@ class MaintenanceCrashes:
             self._run()
         field.restart(field.cluster.coordinator, point)
         field.expect(field.answers, 30, "a coordinator answers")
-        with BlockingPolicies(field.cluster.coordinator_address) as policies:
+        with Policies(field.cluster.coordinator_address) as policies:
             policies.run(POLICY)
         self._dead(point)
         field.start(field.cluster.coordinator)
@@ -58,7 +58,7 @@ class MaintenanceCrashes:
             retention=policy_pb2.RetentionRules(keep_last=KEPT),
         )
         self._field.expect(self._field.answers, 30, "a coordinator answers")
-        with BlockingPolicies(self._field.cluster.coordinator_address) as policies:
+        with Policies(self._field.cluster.coordinator_address) as policies:
             try:
                 policies.create(spec)
             except PolicyExists:
@@ -67,7 +67,7 @@ class MaintenanceCrashes:
     def _run(self) -> None:
         """Have the policy make one more snapshot."""
         before = len(self._mine())
-        with BlockingPolicies(self._field.cluster.coordinator_address) as policies:
+        with Policies(self._field.cluster.coordinator_address) as policies:
             policies.run(POLICY)
         self._field.expect(lambda: len(self._mine()) > before, RUN_S, "a run of the policy")
 
@@ -85,7 +85,7 @@ class MaintenanceCrashes:
         return True
 
     def _drill(self) -> None:
-        with BlockingDrills(self._field.cluster.coordinator_address) as drills:
+        with Drills(self._field.cluster.coordinator_address) as drills:
             for _ in drills.run():
                 pass
 

@@ -15,7 +15,7 @@ from typing import Self
 
 import pytest
 
-from quiesce import BlockingBackups, BlockingSnapshots, Client
+from quiesce import Backups, Client, Snapshots
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import MembershipChangeRefused, QuiesceError
 from quiesce.rpc import tls
@@ -153,11 +153,11 @@ class Cluster:
     def client(self, *, timeout_s: float = 30.0) -> Client:
         return Client(self.addresses, timeout_s=timeout_s)
 
-    def backups(self, *, timeout_s: float = 30.0) -> BlockingBackups:
-        return BlockingBackups(self.coordinator_address, timeout_s=timeout_s)
+    def backups(self, *, timeout_s: float = 30.0) -> Backups:
+        return Backups(self.coordinator_address, timeout_s=timeout_s)
 
-    def snapshots(self) -> BlockingSnapshots:
-        return BlockingSnapshots(self.coordinator_address)
+    def snapshots(self) -> Snapshots:
+        return Snapshots(self.coordinator_address)
 
     def __enter__(self) -> Self:
         try:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import pytest
 
-from quiesce import BlockingDrills
+from quiesce import Drills
 from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
 from quiesce.records import RID, create
 from tests.scenarios.cli import Answer, quiesce
@@ -82,7 +82,7 @@ def in_restore(cluster: Cluster, snapshot_id: str = "") -> str:
     """Begin a drill, and return its id as soon as it restores."""
 
     def begin() -> str:
-        with BlockingDrills(cluster.coordinator_address) as client:
+        with Drills(cluster.coordinator_address) as client:
             return next(answer.drill.id for answer in client.run(snapshot_id) if answer.drill.step == "restore")
 
     return connected(begin)

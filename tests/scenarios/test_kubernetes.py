@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from quiesce import BlockingBackups, Client
+from quiesce import Backups, Client
 from quiesce.errors import MembershipChangeRefused, NodeRemoved
 from quiesce.v1.backup_pb2 import JOB_STATE_SUCCEEDED
 from tests.kubernetes import FOLDER, container, process
@@ -142,7 +142,7 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
 def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     """Kubernetes stops the pod, and starts it again elsewhere with its volume."""
     stopped = 0
-    with BlockingBackups(pods.coordinator, timeout_s=30) as backups:
+    with Backups(pods.coordinator, timeout_s=30) as backups:
         for progress in backups.create(rate_limit=SLOW):
             if progress.job.step == "snapshot" and not stopped:
                 stopped = progress.job.node_id

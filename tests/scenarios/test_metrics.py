@@ -6,7 +6,7 @@ import math
 import re
 from pathlib import Path
 
-from quiesce.client import BlockingPolicies
+from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
 from tests.scenarios.cli import quiesce
@@ -20,7 +20,7 @@ EVERY = policy_pb2.Schedule(every_ms=3_600_000)
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
     with Cluster(tmp_path, metrics=True, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
-        with BlockingPolicies(cluster.coordinator_address) as policies:
+        with Policies(cluster.coordinator_address) as policies:
             policies.create(
                 policy_pb2.PolicySpec(
                     name="hourly",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import BlockingPolicies
+from quiesce.client import Policies
 from quiesce.errors import ConfirmationRequired, DamagedObject, LastSnapshot, QuiesceError, SnapshotPinned
 from quiesce.records import create
 from quiesce_core.repository import open_repository, storage, verify_snapshot
@@ -46,7 +46,7 @@ def snapshots(cluster: Cluster) -> list[str]:
 
 
 def run(cluster: Cluster, policy: str) -> None:
-    with BlockingPolicies(cluster.coordinator_address) as policies:
+    with Policies(cluster.coordinator_address) as policies:
         policies.run(policy)
         until(lambda: not policies.get(policy).running, 60, "the run has ended")
 

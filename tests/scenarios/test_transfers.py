@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import Transfers
+from quiesce.client import AsyncTransfers
 from quiesce.errors import (
     DuplicateKeyInExport,
     MalformedExport,
@@ -72,7 +72,7 @@ def records(cluster: Cluster, database: str) -> int:
 
 async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, object]:
     report = {}
-    async with Transfers(cluster.coordinator_address) as transfers:
+    async with AsyncTransfers(cluster.coordinator_address) as transfers:
         with path.open("wb") as file:
             async for answer in transfers.export(database):
                 file.write(answer.data)
@@ -154,7 +154,7 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
-        async with Transfers(cluster.coordinator_address) as transfers:
+        async with AsyncTransfers(cluster.coordinator_address) as transfers:
             async for answer in transfers.import_file(path, "half"):
                 if answer.received:
                     return
@@ -166,7 +166,7 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
 
 def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
     async def three() -> None:
-        async with Transfers(cluster.coordinator_address) as transfers:
+        async with AsyncTransfers(cluster.coordinator_address) as transfers:
             streams = [transfers.import_file(WORLD, f"many{number}") for number in range(3)]
             await asyncio.gather(*(anext(stream) for stream in streams[:2]))
             with pytest.raises(TransferRefused):

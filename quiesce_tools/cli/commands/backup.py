@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import click
 
-from quiesce.client import BlockingBackups, BlockingSnapshots
+from quiesce.client import Backups, Snapshots
 from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobState
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
@@ -102,7 +102,7 @@ def run_backup(
     after Ctrl-C. `quiesce jobs` shows it.
     """
     drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
-    with BlockingBackups(coordinator) as backups:
+    with Backups(coordinator) as backups:
         if dry_run:
             preview_backup(output, backups, databases, node_id or 0, drain_mode)
             return
@@ -126,7 +126,7 @@ def run_backup(
 
 
 def preview_backup(
-    output: Output, backups: BlockingBackups, databases: Sequence[str], node_id: int, drain: Drain.ValueType
+    output: Output, backups: Backups, databases: Sequence[str], node_id: int, drain: Drain.ValueType
 ) -> None:
     """Show which replica a backup would read now, whether it would drain that replica, and why."""
     candidates = backups.preview(databases=databases, node_id=node_id, drain=drain)
@@ -178,7 +178,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_why}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
-    with BlockingSnapshots(coordinator) as snapshots:
+    with Snapshots(coordinator) as snapshots:
         details = snapshots.get(job.snapshot_id, repository=job.repository)
     output.print_result(
         {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
@@ -216,7 +216,7 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce jobs list --limit 5
     """
-    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
         jobs = backups.list(limit=limit)
     rows = [
         [
@@ -246,7 +246,7 @@ def show_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
-    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
         job = backups.get(job_id)
     output.print_result(job_to_json(job), format_job(job))
 
@@ -260,7 +260,7 @@ def watch_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs watch job-20261218T183000Z-3fa9c1
     """
-    with BlockingBackups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
         follow_backup(output, coordinator, backups.watch(job_id))
 
 
@@ -273,6 +273,6 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
-    with BlockingBackups(coordinator) as backups:
+    with Backups(coordinator) as backups:
         job = backups.cancel(job_id)
     output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")

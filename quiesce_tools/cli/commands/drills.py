@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from quiesce.client import BlockingDrills
+from quiesce.client import Drills
 from quiesce.text import format_duration, format_size, format_time
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
 from quiesce_core.snapshot.manifest import LATEST
@@ -72,7 +72,7 @@ def run_drill(
         "" if policy else resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
     )
     report = DrillReport()
-    with BlockingDrills(coordinator, timeout_s=TIMEOUT_S) as drills, ExitStack() as stack:
+    with Drills(coordinator, timeout_s=TIMEOUT_S) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)
         responses = drills.run(resolved_id, repository=repository or "", policy=policy)
         try:
@@ -102,7 +102,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce drills list --limit 5
     """
-    with BlockingDrills(coordinator, timeout_s=TIMEOUT_S) as drills:
+    with Drills(coordinator, timeout_s=TIMEOUT_S) as drills:
         reports = drills.list(limit=limit)
     rows = [
         [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),

@@ -22,7 +22,7 @@ import msgspec
 
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
-from quiesce.client.coordinator import Transfers
+from quiesce.client.coordinator import AsyncTransfers
 from quiesce.errors import DeadlineExceeded, FileUnusable, QuiesceError, TransferFailed, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.transfer_pb2 import ImportSettings
@@ -354,7 +354,7 @@ async def import_via_coordinator(
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
             async with (
-                Transfers(coordinator) as transfers,
+                AsyncTransfers(coordinator) as transfers,
                 aclosing(transfers.import_file(file, database, import_options_to_message(options))) as responses,
             ):
                 async for response in responses:

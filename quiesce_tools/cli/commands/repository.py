@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from quiesce.client import BlockingSnapshots
+from quiesce.client import Snapshots
 from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot, build_error_from_reason
 from quiesce.text import clock_ms, format_amount, format_protection, format_size
 from quiesce_core.base.throttle import Throttle
@@ -307,7 +307,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
-    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
         status = snapshots.list_repositories(repository)[0]
         if not status.HasField("actual"):
             raise build_error_from_reason(status.error_reason, dict(status.error_fields))

@@ -223,10 +223,10 @@ def _restore_into_waiting_nodes(
     members: dict[int, str],
     exclusions: RestoreExclusions,
 ) -> None:
-    from quiesce.client import BlockingSnapshots
+    from quiesce.client import Snapshots
 
     latest: dict[int, RestoreProgress] = {}
-    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots, ExitStack() as stack:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots, ExitStack() as stack:
         bars = StagedProgress(output, stack)
         try:
             details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)

@@ -7,7 +7,7 @@ from typing import Any
 import click
 import msgspec
 
-from quiesce.client import BlockingRetention, BlockingSnapshots
+from quiesce.client import Retention, Snapshots
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.text import (
     clock_ms,
@@ -99,7 +99,7 @@ def resolve_snapshot_id(coordinator: str, snapshot_id: str, cluster_id: str, rep
     """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
     if snapshot_id != LATEST and not cluster_id:
         return snapshot_id
-    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
         return snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id).summary.id
 
 
@@ -136,7 +136,7 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
     if (direct_repository := open_repository_if_address(repository)) is not None:
         summaries = summarise_all_snapshots(direct_repository, damages.append)
     else:
-        with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+        with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
             summaries = snapshots.list(repository)
     columns = (
         "id", "taken", "cluster", ">records", "verified", ">pages", ">uploaded", "policy", "pinned", "databases"
@@ -226,7 +226,7 @@ def _read_summary_and_manifest(
     if (direct_repository := open_repository_if_address(repository)) is not None:
         manifest = direct_repository.find_snapshot(snapshot_id, cluster_id)
         return summarise_snapshots(direct_repository, [manifest])[0], msgspec.to_builtins(manifest)
-    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
         details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
     return details.summary, msgspec.json.decode(details.manifest)
 
@@ -292,7 +292,7 @@ def _verify_via_coordinator(
     coordinator: str, snapshot_id: str, repository: str, bar: ProgressDisplay
 ) -> tuple[int, int]:
     pages = bytes_read = 0
-    with BlockingSnapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
         for step in snapshots.verify(snapshot_id, repository=repository):
             bar.update(step.pages_done, step.pages_total)
             pages, bytes_read = step.pages_total, step.bytes_read
@@ -328,7 +328,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
             now_ms=clock_ms(),
         )
     else:
-        with BlockingSnapshots(coordinator) as snapshots:
+        with Snapshots(coordinator) as snapshots:
             snapshots.delete(snapshot_id, repository=repository, force=force)
     output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.")
 
@@ -374,7 +374,7 @@ def pin_snapshot_command(
         pin_snapshot(direct_repository, resolved_id, reason, owner=get_os_user_name(), now_ms=clock_ms())
     else:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
-        with BlockingSnapshots(coordinator) as snapshots:
+        with Snapshots(coordinator) as snapshots:
             snapshots.pin(resolved_id, reason, by=get_os_user_name(), repository=repository)
     output.print_result(
         {"id": resolved_id, "pinned": True, "reason": reason}, f"Snapshot {resolved_id} pinned: {reason}"
@@ -396,7 +396,7 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, repository: str, co
     if (direct_repository := open_repository_if_address(repository)) is not None:
         count = unpin_snapshot(direct_repository, snapshot_id)
     else:
-        with BlockingSnapshots(coordinator) as snapshots:
+        with Snapshots(coordinator) as snapshots:
             count = snapshots.unpin(snapshot_id, repository=repository)
     text = f"Snapshot {snapshot_id} is no longer pinned." if count else f"Snapshot {snapshot_id} was not pinned."
     output.print_result({"id": snapshot_id, "pins": count}, text)
@@ -412,7 +412,7 @@ def explain_snapshot_retention(output: Output, snapshot_id: str, cluster_id: str
 
     $ quiesce snapshots why latest
     """
-    with BlockingSnapshots(coordinator) as snapshots:
+    with Snapshots(coordinator) as snapshots:
         explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, cluster_id))
     decision = explanation.decision
     head = f"Snapshot {decision.snapshot_id} {'is kept' if decision.keep else 'will be deleted'}:"
@@ -442,7 +442,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
     After each backup, a policy does this by itself.
     """
     entries, rows = [], []
-    with BlockingRetention(coordinator) as retention:
+    with Retention(coordinator) as retention:
         if not dry_run:
             output.confirm_loss(lambda: _describe_prune_loss(retention, policies))
         for policy in policies:
@@ -466,7 +466,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
     output.print_table(columns, rows, {"dry_run": dry_run, "snapshots": entries}, wide=["time"])
 
 
-def _describe_prune_loss(retention: BlockingRetention, policies: tuple[str, ...]) -> str:
+def _describe_prune_loss(retention: Retention, policies: tuple[str, ...]) -> str:
     """Return which snapshots `prune_snapshots` would delete now, for `Output.confirm_loss`."""
     decisions = [decision for policy in policies for decision in retention.plan(policy)]
     deletions = [decision for decision in decisions if not decision.keep]
@@ -503,7 +503,7 @@ def confirm_new_history(output: Output, repository: str, coordinator: str) -> No
     a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
     They stay in the repository, and retention does not delete them.
     """
-    with BlockingSnapshots(coordinator) as snapshots:
+    with Snapshots(coordinator) as snapshots:
 
         def describe_loss() -> str:
             others = snapshots.confirm_new_history(repository=repository, dry_run=True)
@@ -534,7 +534,7 @@ def hand_over_snapshots(output: Output, cluster_id: str, repository: str, coordi
     repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
     cluster never had, you need the right `purge`.
     """
-    with BlockingSnapshots(coordinator) as snapshots:
+    with Snapshots(coordinator) as snapshots:
 
         def describe_loss() -> str:
             others = snapshots.hand_over(cluster_id, repository=repository, dry_run=True)
@@ -580,7 +580,7 @@ def collect_garbage_command(
             direct_repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run
         )
     else:
-        with BlockingRetention(coordinator) as retention:
+        with Retention(coordinator) as retention:
             report = retention.collect(repository=repository, dry_run=dry_run, grace_ms=grace)
     removed = report.removed if isinstance(report.removed, int) else len(report.removed)
     names = ("removed_bytes", "waiting", "waiting_bytes", "superseded")

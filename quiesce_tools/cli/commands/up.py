@@ -24,7 +24,7 @@ from click.core import ParameterSource
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce.addresses import to_internal_address
-from quiesce.client import AsyncClient, Backups
+from quiesce.client import AsyncBackups, AsyncClient
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
     InvalidConfiguration,
@@ -356,7 +356,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
-    async with Backups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10) as backups:
+    async with AsyncBackups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10) as backups:
         while True:
             with contextlib.suppress(QuiesceError):
                 await backups.list(limit=1)

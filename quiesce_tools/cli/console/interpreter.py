@@ -14,7 +14,7 @@ from typing import Any, TypeVar, assert_never, cast, get_args
 
 import click
 
-from quiesce.client import BlockingBackups, Client
+from quiesce.client import Backups, Client
 from quiesce.errors import (
     InvalidRequest,
     QuiesceError,
@@ -512,7 +512,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
     # cluster.
     session.fetch_catalog()
-    with BlockingBackups(session.coordinator) as backups:
+    with Backups(session.coordinator) as backups:
         responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
         follow_backup(output, session.coordinator, responses)
 

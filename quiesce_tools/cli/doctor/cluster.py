@@ -9,7 +9,7 @@ from statistics import median
 from typing import TypeVar
 
 from quiesce import __version__
-from quiesce.client import AsyncClient, Backups, Policies, Snapshots
+from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, AsyncSnapshots
 from quiesce.errors import (
     NoAnswer,
     NotAllowed,
@@ -112,9 +112,9 @@ async def fetch_cluster_view(cluster: str, coordinator: str) -> ClusterView:
             return await _await_response_or_error(client.list_databases(), cluster)
 
     async with (
-        Policies(coordinator, timeout_s=_RESPONSE_TIMEOUT_S) as policies,
-        Backups(coordinator) as backups,
-        Snapshots(coordinator) as snapshots,
+        AsyncPolicies(coordinator, timeout_s=_RESPONSE_TIMEOUT_S) as policies,
+        AsyncBackups(coordinator) as backups,
+        AsyncSnapshots(coordinator) as snapshots,
     ):
         nodes, databases, policy_list, jobs, repositories = await asyncio.gather(
             fetch_node_statuses(),

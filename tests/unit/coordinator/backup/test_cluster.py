@@ -11,7 +11,7 @@ import pytest
 from coordinator.backup.cluster import survey_cluster
 from coordinator.restore import check_awaiting_restore, check_members, restore_cluster
 from quiesce import errors
-from quiesce.client import Admin
+from quiesce.client import AsyncAdmin
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_FOLLOWER,
@@ -49,7 +49,7 @@ class FakeAdmin:
 
 
 def test_survey_excludes_learners() -> None:
-    found = asyncio.run(survey_cluster(cast("Admin", FakeAdmin())))
+    found = asyncio.run(survey_cluster(cast("AsyncAdmin", FakeAdmin())))
     assert [replica.node_id for replica in found.replicas] == [1, 2]
 
 

@@ -18,7 +18,7 @@ from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
 from coordinator.repositories.access import resolve_repository
 from coordinator.state.runs import BACKLOG, ProgressFeed
 from quiesce import errors
-from quiesce.client import Backups, Snapshots
+from quiesce.client import AsyncBackups, AsyncSnapshots
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.backup_pb2 import JobProgress
@@ -46,13 +46,13 @@ class Coordinator:
         self.service = BackupsService(
             jobs=self.jobs, locate=lambda name: resolve_repository(name, {"default": repository, **places})
         )
-        self.snapshots: Snapshots
+        self.snapshots: AsyncSnapshots
 
 
 @contextlib.asynccontextmanager
 async def serving(
     cluster: FakeCluster, repository: str, name: str = "one"
-) -> AsyncIterator[tuple[Coordinator, Backups]]:
+) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     coordinator = Coordinator(cluster, repository, name)
     server = RpcServer("127.0.0.1:0")
     backup_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
@@ -61,7 +61,10 @@ async def serving(
     port = await server.start([BACKUPS_SERVICE])
     coordinator.leading.leadership._address = f"127.0.0.1:{port}"
     coordinator.leading.start()
-    async with Backups(f"127.0.0.1:{port}") as client, Snapshots(f"127.0.0.1:{port}") as coordinator.snapshots:
+    async with (
+        AsyncBackups(f"127.0.0.1:{port}") as client,
+        AsyncSnapshots(f"127.0.0.1:{port}") as coordinator.snapshots,
+    ):
         try:
             yield coordinator, client
         finally:
@@ -75,7 +78,7 @@ def cluster() -> FakeCluster:
 
 
 @pytest.fixture
-async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Backups]]:
+async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         await coordinator.jobs.ready.wait()
         yield coordinator, client
@@ -85,7 +88,7 @@ async def collect(stream: AsyncIterator[JobProgress]) -> list[JobProgress]:
     return [progress async for progress in stream]
 
 
-async def test_a_backup_from_end_to_end(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster) -> None:
     coordinator, client = running
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
         await collect(client.create(databases=["atlantis"]))
@@ -110,7 +113,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, Backups], cl
     assert (await collect(client.watch(job.id)))[-1].job == job
 
 
-async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, Backups]) -> None:
+async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
     last = (await collect(client.create()))[-1].job
     shown = await client.get(last.id)
@@ -122,14 +125,14 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, Backups
         await client.get("none")
 
 
-async def test_next_backup_uses_other_replica(running: tuple[Coordinator, Backups]) -> None:
+async def test_next_backup_uses_other_replica(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
     nodes = [(await collect(client.create()))[-1].job.node_id for _ in range(3)]
     assert nodes == [2, 3, 2]
 
 
 async def test_requested_leader_transfers_leadership_first(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     _, client = running
     job = (await collect(client.create(node_id=1)))[-1].job
@@ -137,7 +140,9 @@ async def test_requested_leader_transfers_leadership_first(
     assert cluster.leader != 1
 
 
-async def test_a_second_backup_is_refused_at_once(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_a_second_backup_is_refused_at_once(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+) -> None:
     _, client = running
     cluster.worker_may_end.clear()
     first = asyncio.create_task(collect(client.create()))
@@ -149,7 +154,9 @@ async def test_a_second_backup_is_refused_at_once(running: tuple[Coordinator, Ba
     assert len(cluster.drained) == 1
 
 
-async def test_client_disconnect_does_not_end_job(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_client_disconnect_does_not_end_job(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+) -> None:
     _, client = running
     cluster.worker_may_end.clear()
     stream = client.create()
@@ -160,7 +167,7 @@ async def test_client_disconnect_does_not_end_job(running: tuple[Coordinator, Ba
     assert (await collect(client.watch(job_id)))[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
 
 
-async def test_cancel_ends_job(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
@@ -185,7 +192,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, Backups], cluster: Fa
     ],
 )
 async def test_failure_is_typed_and_releases_lease(
-    running: tuple[Coordinator, Backups],
+    running: tuple[Coordinator, AsyncBackups],
     cluster: FakeCluster,
     call: str,
     error: errors.QuiesceError,
@@ -204,7 +211,9 @@ async def test_failure_is_typed_and_releases_lease(
         await collect(client.watch(job.id))
 
 
-async def test_backup_continues_on_another_replica(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_backup_continues_on_another_replica(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+) -> None:
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     job = (await collect(client.create()))[-1].job
@@ -225,7 +234,7 @@ async def test_backup_continues_on_another_replica(running: tuple[Coordinator, B
 
 @pytest.mark.parametrize(("wanted", "taken"), [(0, [2, 3]), (2, [2, 2])])
 async def test_replica_that_died_at_log_position_is_not_awaited(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster, wanted: int, taken: list[int]
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, wanted: int, taken: list[int]
 ) -> None:
     _, client = running
     cluster.dies_at_checkpoint = 1
@@ -236,7 +245,7 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 
 
 async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
@@ -252,7 +261,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
 
 
 async def test_serving_replica_replaces_dead_replica(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     coordinator.jobs._timeouts = replace(POLICY, move_ms=400)
@@ -269,7 +278,7 @@ async def test_serving_replica_replaces_dead_replica(
 
 
 async def test_a_degraded_cluster_is_backed_up_without_draining(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     cluster.down.add(3)
@@ -292,7 +301,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
 
 
 async def test_backup_handles_degradation_seen_only_by_leader(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     _, client = running
     cluster.fail["drain"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
@@ -302,7 +311,7 @@ async def test_backup_handles_degradation_seen_only_by_leader(
 
 
 async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_published(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator, client = running
     may_publish = asyncio.Event()
@@ -326,7 +335,7 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
 
 
 async def test_snapshot_under_lost_lease_is_not_published(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
@@ -339,7 +348,9 @@ async def test_snapshot_under_lost_lease_is_not_published(
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
 
 
-async def test_job_fails_after_repeated_lease_loss(running: tuple[Coordinator, Backups], cluster: FakeCluster) -> None:
+async def test_job_fails_after_repeated_lease_loss(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+) -> None:
     coordinator, client = running
     cluster.fail["checkpoint"] = [errors.LeaseLost(epoch=1)] * 3
     with pytest.raises(errors.LeaseLost):
@@ -350,7 +361,7 @@ async def test_job_fails_after_repeated_lease_loss(running: tuple[Coordinator, B
 
 
 async def test_lease_is_recovered_after_lost_drain_response(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, client = running
     drain = cluster.drain
@@ -365,7 +376,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
 
 
 async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster, tmp_path: Path
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, tmp_path: Path
 ) -> None:
     _, client = running
     mount = tmp_path / "mount"
@@ -380,7 +391,7 @@ async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
 
 
 async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drained(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     _, client = running
     cluster.without_access = {2}
@@ -396,7 +407,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
 
 async def test_repository_is_checked_before_drain(
-    running: tuple[Coordinator, Backups], cluster: FakeCluster, tmp_path: Path
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, tmp_path: Path
 ) -> None:
     _, client = running
     other = tmp_path / "other"
@@ -409,7 +420,7 @@ async def test_repository_is_checked_before_drain(
     assert cluster.drained == []
 
 
-async def test_invalid_requests_are_rejected(running: tuple[Coordinator, Backups]) -> None:
+async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBackups]) -> None:
     coordinator, client = running
     with pytest.raises(errors.UnknownNode):
         await collect(client.create(node_id=9))

@@ -20,7 +20,7 @@ from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, DrillS
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, DrillsService, policy_to_message, spec_from_message
 from quiesce import errors
-from quiesce.client import Drills as Client
+from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.summary import read_verified_times

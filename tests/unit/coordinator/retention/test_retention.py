@@ -31,7 +31,7 @@ from coordinator.schedule.timetable import Timetable
 from coordinator.snapshots.copier import record_copy_success
 from coordinator.snapshots.service import RETENTION_SERVICE, RetentionService
 from quiesce import errors
-from quiesce.client import Retention, Snapshots
+from quiesce.client import AsyncRetention, AsyncSnapshots
 from quiesce.errors import InvalidRequest
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
@@ -56,7 +56,7 @@ class Coordinator:
         # 0: the nodes do not report their clocks.
         self.cluster_time_ms = 0
         self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)
-        self.snapshots: Snapshots
+        self.snapshots: AsyncSnapshots
 
     def snapshot(
         self,
@@ -97,7 +97,7 @@ class Coordinator:
 
 
 @pytest.fixture
-async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Retention]]:
+async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncRetention]]:
     coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
     server = RpcServer("127.0.0.1:0")
     retention_pb2_grpc.add_RetentionServicer_to_server(
@@ -106,13 +106,13 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Retention]
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     port = await server.start([RETENTION_SERVICE])
-    async with Retention(f"127.0.0.1:{port}") as client, Snapshots(f"127.0.0.1:{port}") as snapshots:
+    async with AsyncRetention(f"127.0.0.1:{port}") as client, AsyncSnapshots(f"127.0.0.1:{port}") as snapshots:
         coordinator.snapshots = snapshots
         yield coordinator, client
     await server.stop(0)
 
 
-async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple[Coordinator, Retention]) -> None:
+async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(last=2)
     for number in range(5):
@@ -150,7 +150,7 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
 
 
 async def test_failing_repository_does_not_block_retention_in_others(
-    running: tuple[Coordinator, Retention], tmp_path: Path
+    running: tuple[Coordinator, AsyncRetention], tmp_path: Path
 ) -> None:
     coordinator, client = running
     (tmp_path / "off-site").mkdir()
@@ -171,7 +171,7 @@ async def test_failing_repository_does_not_block_retention_in_others(
     assert not (await coordinator.policies.find_policy("nightly")).value.retained_ms, "it is tried again"
 
 
-async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordinator, Retention]) -> None:
+async def test_a_manual_run_deletes_no_scheduled_snapshot(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1, daily=14)
     coordinator.snapshot("good", START + HOUR)
@@ -191,7 +191,7 @@ async def add_second_site(coordinator: Coordinator, directory: Path) -> str:
     return offsite
 
 
-async def test_retention_waits_for_a_copy(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
     coordinator, client = running
     offsite = await add_second_site(coordinator, tmp_path)
     assert (await client.apply("nightly")).removed == ["s0"]
@@ -202,7 +202,7 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, Retention]
     assert coordinator.snapshot_ids() == ["s2"]
 
 
-async def test_the_wait_for_a_copy_ends(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+async def test_the_wait_for_a_copy_ends(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
     coordinator, client = running
     await add_second_site(coordinator, tmp_path)
     coordinator.time_ms = START + HOUR + COPY_WAIT_DAYS * DAY_MS - 1
@@ -212,7 +212,7 @@ async def test_the_wait_for_a_copy_ends(running: tuple[Coordinator, Retention], 
     assert "was not complete after 7 days" in (await coordinator.events())[-1]
 
 
-async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
     coordinator, client = running
     offsite = await add_second_site(coordinator, tmp_path)
     coordinator.snapshot("s2", START + 2 * HOUR, repository=offsite)
@@ -225,7 +225,7 @@ async def test_a_pin_keeps_the_copy_too(running: tuple[Coordinator, Retention], 
 
 @pytest.mark.parametrize("is_pinned_directly", [False, True])
 async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
-    running: tuple[Coordinator, Retention], tmp_path: Path, is_pinned_directly: bool
+    running: tuple[Coordinator, AsyncRetention], tmp_path: Path, is_pinned_directly: bool
 ) -> None:
     coordinator, client = running
     offsite = await add_second_site(coordinator, tmp_path)
@@ -245,7 +245,7 @@ async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
     assert (await client.apply("nightly")).removed == ["s0"]
 
 
-async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple[Coordinator, Retention]) -> None:
+async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(within_ms=2 * HOUR)
     for number in range(3):
@@ -255,7 +255,7 @@ async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple
 
 
 async def test_a_long_plan_reads_each_manifest_a_few_times(
-    running: tuple[Coordinator, Retention], monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncRetention], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
@@ -267,7 +267,7 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     assert len(reads) < 5 * 30
 
 
-async def test_manual_snapshot_deletion(running: tuple[Coordinator, Retention]) -> None:
+async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
     await coordinator.add(last=2)
     for number in range(3):
@@ -287,7 +287,7 @@ async def test_manual_snapshot_deletion(running: tuple[Coordinator, Retention]) 
     assert coordinator.snapshot_ids() == []
 
 
-async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinator, Retention]) -> None:
+async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
     coordinator.snapshot("all", START)
@@ -300,7 +300,7 @@ async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinat
         await coordinator.snapshots.unpin("latest")
 
 
-async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, Retention]) -> None:
+async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
     coordinator.snapshot("s0", START, policy="")
     repository = open_repository(coordinator.repository)
@@ -316,7 +316,7 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, R
     await coordinator.snapshots.delete("s0", force=True)
 
 
-async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, Retention]) -> None:
+async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
     coordinator.snapshot("good", START)
@@ -337,7 +337,7 @@ async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, R
     await coordinator.snapshots.delete("bad")
 
 
-async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordinator, Retention]) -> None:
+async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     await coordinator.add(last=1)
     coordinator.snapshot("old", START)
@@ -352,7 +352,7 @@ async def test_snapshot_retained_since_plan_is_not_deleted(running: tuple[Coordi
     assert coordinator.snapshot_ids() == ["old"]
 
 
-async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordinator, Retention]) -> None:
+async def test_retention_runs_after_each_success_and_daily(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
     await coordinator.add(last=1)
     await coordinator.add("all")
@@ -386,7 +386,7 @@ def list_files(directory: str) -> set[Path]:
     return set(Path(directory).rglob("*"))
 
 
-async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Retention], tmp_path: Path) -> None:
+async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, AsyncRetention], tmp_path: Path) -> None:
     coordinator, _ = running
     elsewhere = new_repository(tmp_path / "elsewhere")
     spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(last=1), repositories=(elsewhere,))
@@ -405,7 +405,7 @@ async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Reten
     assert [one.snapshot_id for one in open_repository(elsewhere).list_snapshots()] == ["s2"]
 
 
-async def test_garbage_is_kept_for_grace_period(running: tuple[Coordinator, Retention]) -> None:
+async def test_garbage_is_kept_for_grace_period(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, client = running
     coordinator.snapshot("s0", START, policy="")
     await coordinator.snapshots.delete("s0", force=True)

@@ -19,7 +19,7 @@ from coordinator.schedule.scheduler import POLICIES, PolicyStore, Scheduler
 from coordinator.schedule.service import POLICIES_SERVICE, PoliciesService, policy_to_message, spec_from_message
 from coordinator.schedule.timetable import MissedRunMode, OverlapMode, Timetable
 from quiesce import errors
-from quiesce.client import Policies
+from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.v1 import backup_pb2, policy_pb2, policy_pb2_grpc
@@ -90,12 +90,12 @@ class Coordinator:
 
 
 @contextlib.asynccontextmanager
-async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[Policies]:
+async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[AsyncPolicies]:
     server = RpcServer("127.0.0.1:0")
     policy_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     port = await server.start([POLICIES_SERVICE])
     await coordinator.start(leads=leads)
-    async with Policies(f"127.0.0.1:{port}") as client:
+    async with AsyncPolicies(f"127.0.0.1:{port}") as client:
         try:
             yield client
         finally:
@@ -110,7 +110,7 @@ def cluster() -> FakeCluster:
 
 
 @pytest.fixture
-async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Policies]]:
+async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncPolicies]]:
     coordinator = Coordinator(cluster, new_repository(tmp_path))
     async with serving(coordinator) as client:
         yield coordinator, client
@@ -137,7 +137,7 @@ async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succ
     return await list_job_ids(coordinator, state)
 
 
-async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordinator, Policies]) -> None:
+async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     created = await client.create(make_policy_spec())
     assert created.next_ms == START + HOUR
@@ -162,7 +162,7 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
     assert coordinator.cluster.drained == [2, 3]
 
 
-async def test_invalid_policies_are_rejected(running: tuple[Coordinator, Policies]) -> None:
+async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPolicies]) -> None:
     _, client = running
     await client.create(make_policy_spec())
     with pytest.raises(errors.PolicyExists):
@@ -188,7 +188,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, Policie
     assert await client.list() == []
 
 
-async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, Policies]) -> None:
+async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     await client.create(make_policy_spec())
     assert (await client.pause("hourly")).next_ms == 0
@@ -202,7 +202,9 @@ async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple
     await wait_for_jobs(coordinator, 1)
 
 
-async def test_second_manual_run_waits_for_first(running: tuple[Coordinator, Policies], cluster: FakeCluster) -> None:
+async def test_second_manual_run_waits_for_first(
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
+) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
@@ -216,7 +218,7 @@ async def test_second_manual_run_waits_for_first(running: tuple[Coordinator, Pol
 
 
 async def test_overlap_cancel_cancels_running_backup(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
@@ -231,7 +233,7 @@ async def test_overlap_cancel_cancels_running_backup(
 
 
 async def test_failed_run_is_retried_then_alarms_until_success(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
@@ -258,7 +260,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
 
 
 async def test_a_run_that_cannot_begin_fails_or_waits(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordinator.schedule.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
@@ -385,7 +387,7 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
 
 
 async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning(
-    running: tuple[Coordinator, Policies],
+    running: tuple[Coordinator, AsyncPolicies],
 ) -> None:
     _, client = running
 
@@ -414,7 +416,7 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
 
 
 async def test_an_update_changes_one_setting_and_keeps_the_rest(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     await cluster.create_database("shop")
@@ -439,7 +441,7 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
 
 
 async def test_concurrent_updates_are_all_applied(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, client = running
     await cluster.create_database("shop")
@@ -462,7 +464,7 @@ async def test_concurrent_updates_are_all_applied(
     assert (found.rate_limit, found.lease_ms, found.latency_budget_ms, found.retention.daily) == (5, 60_000, 50, 4)
 
 
-async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, Policies]) -> None:
+async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     await client.create(policy_pb2.PolicySpec(name="daily", schedule=policy_pb2.Schedule(every_ms=24 * HOUR)))
     coordinator.time_ms = START + 5 * HOUR + 1
@@ -473,7 +475,7 @@ async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator,
 
 
 async def test_policy_must_name_existing_databases_and_repositories(
-    running: tuple[Coordinator, Policies], cluster: FakeCluster
+    running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
     spec = make_policy_spec()
@@ -504,7 +506,7 @@ async def test_policy_must_name_existing_databases_and_repositories(
 
 
 async def test_a_restored_cluster_has_the_policies_paused(
-    running: tuple[Coordinator, Policies], tmp_path: Path
+    running: tuple[Coordinator, AsyncPolicies], tmp_path: Path
 ) -> None:
     _, client = running
     spec = make_policy_spec()

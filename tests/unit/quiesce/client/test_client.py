@@ -14,7 +14,7 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from quiesce.client import AsyncClient, Backups, Client, Policies, writes
+from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, Client, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
 from quiesce.client.connections import read_stream
@@ -533,7 +533,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with Backups(addresses, timeout_s=2) as client:
+    async with AsyncBackups(addresses, timeout_s=2) as client:
         for _ in range(3):
             assert [job.id for job in await client.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
@@ -542,7 +542,7 @@ async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tup
 async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (_, other) = coordinators
     other.refusals = 2
-    async with Policies(addresses.split(",")[1]) as client:
+    async with AsyncPolicies(addresses.split(",")[1]) as client:
         await client.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
@@ -553,7 +553,7 @@ async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
     """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
     addresses, (_, other) = coordinators
     other.refusals, other.refusal = 2, NotLeading(address="n:1", leader_address="127.0.0.1:1")
-    async with Policies(addresses.split(",")[1]) as client:
+    async with AsyncPolicies(addresses.split(",")[1]) as client:
         await client.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
@@ -562,7 +562,7 @@ async def test_non_idempotent_call_does_not_fail_over(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with Policies(addresses, timeout_s=2) as client:
+    async with AsyncPolicies(addresses, timeout_s=2) as client:
         with pytest.raises(DeadlineExceeded):
             await client.run("nightly")
         assert (silent.asked, other.asked) == (1, 0)

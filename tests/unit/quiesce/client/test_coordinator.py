@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quiesce.client.coordinator import Backups
+from quiesce.client.coordinator import AsyncBackups
 from quiesce.errors import DeadlineExceeded, Unavailable
 
 
@@ -19,7 +19,7 @@ async def test_list_timeout_is_not_an_unknown_outcome() -> None:
 
     async with await asyncio.start_server(stay_silent, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        async with Backups(f"127.0.0.1:{port}", timeout_s=0.2) as backups:
+        async with AsyncBackups(f"127.0.0.1:{port}", timeout_s=0.2) as backups:
             with pytest.raises(Unavailable) as caught:
                 await backups.list()
             with pytest.raises(DeadlineExceeded):

@@ -39,9 +39,7 @@ def capture_output(arguments: list[str]) -> str:
 
 
 def test_a_list_is_one_object_with_the_plural_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        snapshots, "BlockingSnapshots", StubClient(list=[make_snapshot_summary(0), make_snapshot_summary(1)])
-    )
+    monkeypatch.setattr(snapshots, "Snapshots", StubClient(list=[make_snapshot_summary(0), make_snapshot_summary(1)]))
     [line] = capture_output(["snapshots", "-o", "json"]).splitlines()
     found = json.loads(line)
     assert found.keys() == {"type", "snapshots"}
@@ -51,14 +49,14 @@ def test_a_list_is_one_object_with_the_plural_name(monkeypatch: pytest.MonkeyPat
 
 
 def test_single_object_has_top_level_fields(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup, "BlockingBackups", StubClient(get=JOB))
+    monkeypatch.setattr(backup, "Backups", StubClient(get=JOB))
     found = json.loads(capture_output(["jobs", "show", JOB.id, "-o", "json"]))
     assert found.keys() == {"type", *BACKUP}
     assert (found["id"], found["state"], found["error"].keys()) == (JOB.id, "cancelled", {"reason", "message"})
 
 
 def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policies, "BlockingPolicies", StubClient(pause=POLICY))
+    monkeypatch.setattr(policies, "Policies", StubClient(pause=POLICY))
     found = yaml.safe_load(capture_output(["policies", "pause", "nightly", "--coordinator=a:1", "-o", "yaml"]))
     assert found.keys() == {"type", "target", *PLAN}
     assert found["target"] == {"context": None, "addresses": "a:1"}
@@ -68,8 +66,8 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     progress = JobProgress(job=JOB)
     progress.job.events.append(JobEvent(at_ms=1, step="snapshot", text="x"))
     progress.snapshot.pages_total = 2
-    monkeypatch.setattr(backup, "BlockingBackups", StubClient(watch=iter([progress])))
-    monkeypatch.setattr(backup, "BlockingSnapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
+    monkeypatch.setattr(backup, "Backups", StubClient(watch=iter([progress])))
+    monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     lines = [json.loads(line) for line in capture_output(["jobs", "watch", "x", "-o", "json"]).splitlines()]
     assert [line["type"] for line in lines] == ["message", "message", "progress", "result"]
     assert lines[1].keys() == {"type", "text", "job_id", "at_ms", "at", "step", "node_id"}

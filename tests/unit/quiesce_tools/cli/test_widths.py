@@ -89,14 +89,14 @@ DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW, k
 
 # Command, module, class that it uses, answers, and a text that must be complete except on a narrow terminal.
 COMMANDS = [
-    (["snapshots"], snapshots, "BlockingSnapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
+    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
         "world, customers, orders"),
-    (["snapshots"], snapshots, "BlockingSnapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
+    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
         "b")]}, "bbbbbbbb"),
-    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "BlockingRetention", {"plan": [DECISION]}, ERROR),
-    (["jobs"], backup, "BlockingBackups", {"list": [JOB]}, ERROR),
-    (["drills"], drills, "BlockingDrills", {"list": [DRILL]}, ERROR),
-    (["policies"], policies, "BlockingPolicies", {"list": [POLICY]}, "+05:30"),
+    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "Retention", {"plan": [DECISION]}, ERROR),
+    (["jobs"], backup, "Backups", {"list": [JOB]}, ERROR),
+    (["drills"], drills, "Drills", {"list": [DRILL]}, ERROR),
+    (["policies"], policies, "Policies", {"list": [POLICY]}, "+05:30"),
     (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
 EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answers", "text"), COMMANDS)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import AsyncClient, Users
+from quiesce.client import AsyncClient, AsyncUsers
 from quiesce.errors import FileUnusable, RequestTooLarge, ServerOverloaded, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.rpc import tls
@@ -224,10 +224,10 @@ def test_sessions_expire_and_their_number_is_limited(client: AsyncClient) -> Non
 async def test_a_token_is_revoked_after_the_last_session_and_request(monkeypatch: pytest.MonkeyPatch) -> None:
     revoked = []
 
-    async def revoke(users: Users) -> None:
+    async def revoke(users: AsyncUsers) -> None:
         revoked.append(users)
 
-    monkeypatch.setattr(Users, "revoke_tokens", revoke)
+    monkeypatch.setattr(AsyncUsers, "revoke_tokens", revoke)
     now = 0.0
     sessions = WebSessions(lambda: now)
     client = AsyncClient("localhost:1")
