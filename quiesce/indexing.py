@@ -42,7 +42,7 @@ class IndexPlan:
     replaces_duplicates: bool
     names: tuple[str, ...]
     fields: tuple[KeyField, ...]
-    modes: tuple[int, ...]
+    by: tuple[int, ...]
     skips_null: tuple[bool, ...]
     # Encodes the key from the value. Set only if the index has one field and indexes it by value.
     encode_single: Callable[[Any], bytes] | None = field(default=None, compare=False)
@@ -50,7 +50,7 @@ class IndexPlan:
     @property
     def list_fields(self) -> int:
         """The number of fields that have a key for each item of a list or map."""
-        return sum(mode > IndexField.BY_VALUE for mode in self.modes)
+        return sum(mode > IndexField.BY_VALUE for mode in self.by)
 
     @property
     def ignores_case(self) -> bool:
@@ -98,7 +98,7 @@ def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:
         replaces_duplicates=replaces_duplicates,
         names=tuple(index_field.name for index_field in index.fields),
         fields=fields,
-        modes=tuple(index_field.by for index_field in index.fields),
+        by=tuple(index_field.by for index_field in index.fields),
         skips_null=tuple(index.nulls_ignored or index_field.nulls_ignored for index_field in index.fields),
         encode_single=build_single_field_encoder(fields[0]) if by_value else None,
     )
@@ -131,7 +131,7 @@ def build_index_entries(
             return [index.prefix + encode_single(value) + suffix]
         columns = []
         for i, name in enumerate(names):
-            column = _extract_key_values(values[index_by_name[name]], index.modes[i])
+            column = _extract_key_values(values[index_by_name[name]], index.by[i])
             columns.append([item for item in column if item is not None] if index.skips_null[i] else column)
         keys = dict.fromkeys(
             _limit_total_bytes(encode_key(index.fields, values) for values in _combine_columns(columns))
@@ -438,7 +438,7 @@ def estimate_index_entries(
     try:
         columns = [
             _extract_key_values(values[index_by_name[name]], mode)
-            for name, mode in zip(index.names, index.modes, strict=True)
+            for name, mode in zip(index.names, index.by, strict=True)
         ]
     except InvalidKeyValue:
         return 0, 0

@@ -66,7 +66,7 @@ OUTCOMES_BYTES = 256 * MEBIBYTE
 
 # --- limits of a single request, checked before its handler runs
 
-# The size of a request, for methods that are not in REQUEST_BYTES_OF.
+# The size of a request, for methods that are not in REQUEST_BYTES_BY_METHOD.
 REQUEST_BYTES = MEBIBYTE // 4
 # Methods whose requests carry data.
 REQUEST_BYTES_BY_METHOD = {

@@ -54,8 +54,8 @@ _READ_CONTEXT = struct.Struct("<QQQ")
 # A barrier is a round of messages, and costs up to 2 ms of processor time. With eight at a time, each serves fewer
 # readers, and throughput is half of that with two.
 _MAX_BARRIERS = 2
-# For _CROWD_S after more than _CROWD proposals were open, small ones wait for each other, so that they share an entry:
-# docs/decisions/0079-single-writes-wait-for-each-other.md.
+# For _BATCHING_PERIOD_S after more than _BATCHING_THRESHOLD proposals were open, small ones wait for each other, so
+# that they share an entry: docs/decisions/0079-single-writes-wait-for-each-other.md.
 _BATCHING_THRESHOLD, _BATCHING_PERIOD_S = 8, 1.0
 _BATCH_DELAY_S = 0.01
 _MAX_BATCHED_BYTES = 8 << 10

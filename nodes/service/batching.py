@@ -223,7 +223,7 @@ class BatchExecutor:
     async def _execute_single_request(
         self, parts: dict[int, CombineRequest.Part], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
-        """Execute one request like a call of its own. A read gets at most COMBINED_ANSWER_BYTES."""
+        """Execute one request like a call of its own. A read gets at most BATCHED_RESPONSE_BYTES."""
         ((part_index, part),) = parts.items()
         response_part, records = Part(place=part_index), self._records
         match part.WhichOneof("request"):

@@ -293,7 +293,7 @@ class ClusterMembers:
         )
 
     async def _retry_check(self, check: Callable[[Mapping[int, MemberProgress], bool], None]) -> None:
-        """Repeat a check for up to _PATIENCE_S, until it succeeds. Only nodes that send a message from now on count.
+        """Repeat a check for up to _TIMEOUT_S, until it succeeds. Only nodes that send a message from now on count.
 
         A node that has just died still counts as active for up to an election timeout. That is too long for a change
         that cannot be undone. Also, a new leader must first hear from the other nodes.

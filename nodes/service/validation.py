@@ -240,7 +240,7 @@ class _IndexKeyEstimator:
         self.list_indexes: dict[object, tuple[IndexPlan, int]] = {}
         for index in plan.indexes:
             if index.list_fields:
-                signature = index.names, index.modes, index.skips_null
+                signature = index.names, index.by, index.skips_null
                 self.list_indexes[signature] = index, self.list_indexes.get(signature, (index, 0))[1] + 1
             elif any(index.skips_null):
                 skipping = zip(index.names, index.skips_null, strict=True)

@@ -138,7 +138,7 @@ class DuplicateKeyFinder:
     ) -> None:
         self._cluster_indexes = cluster_indexes
         self._existing_unique_indexes = existing_unique_indexes
-        # The hashes of all keys of an index, in _PARTS parts.
+        # The hashes of all keys of an index, in _HASH_PARTITIONS parts.
         self._hashes: dict[str, list[array[int]]] = {}
         self._key_owners: dict[bytes, Rid] = {}
 

@@ -160,7 +160,7 @@ def parse_record(
 
 
 def _check_field_types(value: Any) -> None:
-    """Raise NotARecord if @fieldTypes of a document or an embedded document is not a string."""
+    """Raise RecordParseError if @fieldTypes of a document or an embedded document is not a string."""
     if isinstance(value, JsonPairs):
         for key, item in value:
             if key == "@fieldTypes" and (not isinstance(item, str) or isinstance(item, JsonNumber)):

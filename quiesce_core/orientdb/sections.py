@@ -99,7 +99,7 @@ _PROPERTY_KEYS = _list_json_keys(_PropertyJson)
 
 
 def parse_info(text: bytes) -> ExportInfo:
-    """Parse the section `info`. Raises NotASection."""
+    """Parse the section `info`. Raises SectionParseError."""
     fields = _parse_json_object(text)
     info = ExportInfo()
     version = fields.get("exporter-version")
@@ -124,7 +124,7 @@ def parse_info(text: bytes) -> ExportInfo:
 
 
 def parse_clusters(text: bytes) -> list[RecordCluster]:
-    """Parse the section `clusters`. The result is sorted by id. Raises NotASection."""
+    """Parse the section `clusters`. The result is sorted by id. Raises SectionParseError."""
     clusters = _decode_leniently(text, list[_ClusterJson])
     for cluster in clusters:
         if not 0 <= cluster.id <= MAX_CLUSTER_ID:
@@ -139,7 +139,7 @@ def parse_clusters(text: bytes) -> list[RecordCluster]:
 
 
 def parse_schema(text: bytes) -> ExportSchema:
-    """Parse the section `schema`. Super-classes come before their sub-classes. Raises NotASection."""
+    """Parse the section `schema`. Super-classes come before their sub-classes. Raises SectionParseError."""
     section = _parse_json_object(text)
     classes = section.pop("classes", [])
     definitions = [
@@ -269,7 +269,7 @@ def copy_class_with_clusters(original: ClassDefinition, cluster_ids: Iterable[in
 
 
 def parse_broken_rids(text: bytes) -> list[str]:
-    """Return the ids in the section `brokenRids`, which OrientDB writes without quotes. Raises NotASection."""
+    """Return the ids in the section `brokenRids`, which OrientDB writes without quotes. Raises SectionParseError."""
     rids = re.findall(r"#-?\d+:-?\d+", text.decode("latin-1"))
     rest = re.sub(rb'#-?\d+:-?\d+|[\s,"\[\]]', b"", text)
     if rest:
@@ -341,7 +341,7 @@ class ExportedIndex:
 
 
 def parse_indexes(text: bytes) -> list[ExportedIndex]:
-    """Parse the section `indexes`. Raises NotASection."""
+    """Parse the section `indexes`. Raises SectionParseError."""
     try:
         # The decoder does not check the encoding of the values that it keeps raw.
         text.decode()

@@ -11,8 +11,8 @@ sends them.
 Callers say how large an answer may be. By default, gRPC clients accept 4 MiB. `paginate` fits a list into that.
 
 `ReceiveSlots` ensures that no connection delays the others. The size of a request is unknown until it has arrived. But
-a small request arrives together with its call. A request that takes longer than MOMENT_S is called late: it is large,
-the network is slow, or it never comes.
+a small request arrives together with its call. A request that takes longer than LATE_AFTER_S is called late: it is
+large, the network is slow, or it never comes.
 """
 
 from __future__ import annotations

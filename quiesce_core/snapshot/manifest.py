@@ -135,7 +135,7 @@ class SourceState(msgspec.Struct, frozen=True):
     level: Count
     # The lowest id that no database has ever had.
     next_database: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
-    # The first NAMED_INDEXES of them, and the number of all.
+    # The first MAX_NAMED_INDEXES of them, and the number of all.
     unbuilt_indexes: Annotated[list[UnbuiltIndex], msgspec.Meta(max_length=MAX_NAMED_INDEXES)]
     unbuilt_index_count: Count
 

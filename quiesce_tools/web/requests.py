@@ -241,7 +241,7 @@ class ResponseBuffer:
         """Add bytes.
 
         Raises:
-            StatementTooLarge: the answer would have more than HTTP_ANSWER_BYTES.
+            StatementTooLarge: the answer would have more than HTTP_RESPONSE_BYTES.
         """
         self._size += len(chunk)
         if self._size > HTTP_RESPONSE_BYTES:

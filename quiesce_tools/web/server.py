@@ -497,7 +497,7 @@ async def serve_web(
     certificate: tuple[bytes, bytes] | None = None,
     ready: Callable[[], None],
 ) -> None:
-    """Serve until SIGINT or SIGTERM. Requests that are open then have STOP_S seconds to end.
+    """Serve until SIGINT or SIGTERM. Requests that are open then have SHUTDOWN_GRACE_S seconds to end.
 
     Args:
         cluster: addresses of the cluster's nodes.

@@ -71,7 +71,7 @@ class OrientDbEngine:
     """
 
     def __init__(self, directory: Path, *, version: str | None = None, heap_mb: int = 1024) -> None:
-        """Raises NoEngine where OrientDB cannot run here."""
+        """Raises EngineUnavailable where OrientDB cannot run here."""
         self.jars: Jars = fetch_jars(version)
         directory.mkdir(parents=True, exist_ok=True)
         command = [self.jars.java, f"-Xmx{heap_mb}m", *(f"-D{one}" for one in _SETTINGS)]

@@ -943,7 +943,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="retention: a snapshot is pinned after its removal has checked the pins",
         kill="pytest tests/unit/quiesce_core/repository/test_removal.py -k 'directory and race_of_pin'",
         where="quiesce_core.repository.removal:pin_snapshot",
-        changes={"notes.open_delete_intents(repository.objects).read_all(snapshot_id)": "()"},
+        changes={"markers.open_delete_intents(repository.objects).read_all(snapshot_id)": "()"},
     ),
     Mutant(
         "removes-the-last-two-at-once",
@@ -1007,7 +1007,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="repositories: each deletion by hand or by another cluster raises an alert",
         kill="pytest tests/unit/coordinator/monitoring/test_missing_snapshots.py",
         where="quiesce_core.repository.removal:remove_snapshot",
-        changes={"notes.open_tombstones(repository.objects).add(snapshot_id, marker)": "pass"},
+        changes={"markers.open_tombstones(repository.objects).add(snapshot_id, marker)": "pass"},
     ),
     Mutant(
         "uploads-wait-in-memory",

@@ -33,18 +33,21 @@ def bug(where: str, changes: dict[str, str]) -> Mutant:
     return Mutant(where, breaks="", kill="", where=where, changes=changes)
 
 
-NO_SAMPLE = bug("nodes.worker.walk:PageSample.takes", {'int.from_bytes(drawn, "big") < self._below': "False"})
+NO_SAMPLE = bug(
+    "nodes.worker.walk:PageSample.is_page_selected",
+    {'int.from_bytes(page_hash, "big") < self._hash_threshold': "False"},
+)
 NO_STAMP = bug(
-    "nodes.state.writes:_Writer._touch",
-    {"self.draft.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp": "pass"},
+    "nodes.state.writes:_WriteApplier._mark_page_changed",
+    {"self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp": "pass"},
 )
 WRONG_BASE = bug(
-    "nodes.worker.reuse:BaseSnapshot.unchanged",
-    {"not known": "False", "any(row.stamp != stamp for row, _ in segments)": "False"},
+    "nodes.worker.reuse:BaseSnapshot.find_unchanged_segments",
+    {"not is_covered": "False", "any(row.stamp != stamp for row, _ in segments)": "False"},
 )
 PAGE_LEFT_OUT = bug(
-    "nodes.worker.walk:CheckpointWalk.go",
-    {"self._pages(database)": "(entry for entry in self._pages(database) if entry[1] != 1)"},
+    "nodes.worker.walk:CheckpointWalk.visit_pages",
+    {"self._iter_pages(database)": "(entry for entry in self._iter_pages(database) if entry[1] != 1)"},
 )
 
 

@@ -25,8 +25,8 @@ from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
 from quiesce.errors import ExitCode, Scope, list_error_classes
 from quiesce_core.daemon.configuration import read_toml
-from quiesce_tools.cli.commands.coordinator import coordinator
-from quiesce_tools.cli.commands.node import node
+from quiesce_tools.cli.commands.coordinator import start_coordinator
+from quiesce_tools.cli.commands.node import start_node
 from quiesce_tools.cli.main import cli
 from quiesce_tools.cli.options import TIMEOUT_S
 from tests.paths import program
@@ -140,13 +140,13 @@ def known_variables(command: click.Command) -> set[str]:
 def node_of(compose: dict[str, Any], name: str) -> NodeConfig:
     service = compose["services"][name]
     assert service["command"][0] == "node"
-    return parse_node_config(parsed(node, service["command"][1:], environment(service)))
+    return parse_node_config(parsed(start_node, service["command"][1:], environment(service)))
 
 
 def coordinator_of(compose: dict[str, Any], name: str) -> CoordinatorConfig:
     service = compose["services"][name]
     assert service["command"][0] == "coordinator"
-    return parse_coordinator_config(parsed(coordinator, service["command"][1:], environment(service)))
+    return parse_coordinator_config(parsed(start_coordinator, service["command"][1:], environment(service)))
 
 
 def volumes(service: dict[str, Any]) -> dict[str, str]:
@@ -181,7 +181,7 @@ def test_every_compose_variable_is_used(compose: dict[str, Any]) -> None:
     for name, service in compose["services"].items():
         if name == "certificates":
             continue
-        command = node if name in NODES else coordinator if name in COORDINATORS else None
+        command = start_node if name in NODES else start_coordinator if name in COORDINATORS else None
         known = everybody | (known_variables(command) if command else set())
         assert set(service["environment"]) <= known
         addresses = environment(service)

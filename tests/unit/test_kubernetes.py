@@ -20,8 +20,8 @@ from nodes.config import parse_node_config
 from nodes.data_directory import IDENTITY_FILE
 from quiesce.errors import NoAnswer
 from quiesce.v1.node_pb2 import Member, MemberList
-from quiesce_tools.cli.commands.coordinator import coordinator
-from quiesce_tools.cli.commands.node import node
+from quiesce_tools.cli.commands.coordinator import start_coordinator
+from quiesce_tools.cli.commands.node import start_node
 from quiesce_tools.cli.main import cli
 from tests.kubernetes import FOLDER, NODES, container, process, settings
 from tests.paths import program
@@ -141,7 +141,7 @@ def test_initial_pods_bootstrap_cluster(
     words = started(monkeypatch, tmp_path, members, "quiesce-2")
     assert words[:2] == ["quiesce", "node"]
     _, variables = process("StatefulSet", FACTS)
-    config = parse_node_config(parsed(node, words[2:], variables))
+    config = parse_node_config(parsed(start_node, words[2:], variables))
     assert (config.node_id, config.members, config.cluster_name) == (3, NODES, "shop")
     assert config.data == tmp_path / "node-3"
 
@@ -170,19 +170,19 @@ def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> N
     command, variables = process("Deployment", FACTS)
     monkeypatch.setenv("QUIESCE_CERTIFICATES", variables["QUIESCE_CERTIFICATES"])
     assert command[:2] == ["quiesce", "coordinator"]
-    config = parse_coordinator_config(parsed(coordinator, command[2:], variables))
+    config = parse_coordinator_config(parsed(start_coordinator, command[2:], variables))
     assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
     assert config.repositories == {"default": "s3://backups/shop"}
 
 
 def test_every_variable_is_one_that_a_daemon_reads() -> None:
-    known = OF_COMMANDS | known_variables(node) | known_variables(coordinator)
+    known = OF_COMMANDS | known_variables(start_node) | known_variables(start_coordinator)
     assert set(settings()) <= known
-    for kind, command, own in (("StatefulSet", node, "POD"), ("Deployment", coordinator, "POD_ADDRESS")):
+    for kind, command, own in (("StatefulSet", start_node, "POD"), ("Deployment", start_coordinator, "POD_ADDRESS")):
         assert {one["name"] for one in container(kind)["env"]} <= known_variables(command) | {own}
 
 
-@pytest.mark.parametrize(("kind", "command"), [("StatefulSet", node), ("Deployment", coordinator)])
+@pytest.mark.parametrize(("kind", "command"), [("StatefulSet", start_node), ("Deployment", start_coordinator)])
 def test_ports_and_probes_lead_to_the_daemon(kind: str, command: click.Command) -> None:
     one: dict[str, Any] = container(kind)
     _, variables = process(kind, FACTS)

@@ -20,7 +20,11 @@ def documented_rows() -> list[list[str]]:
 
 def names_in_code() -> set[str]:
     sources = "".join(path.read_text() for path in (ROOT / "coordinator").rglob("*.py"))
-    system_classes = {POLICY, PROTECTION, *re.findall(r'(?:json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources)}
+    system_classes = {
+        POLICY,
+        PROTECTION,
+        *re.findall(r'(?:define_json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources),
+    }
     return {
         *(name for name, value in vars(engine).items() if isinstance(value, str) and value in engine.FAMILIES),
         *(name for name, value in vars(keys).items() if isinstance(value, bytes)),

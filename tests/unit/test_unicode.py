@@ -16,6 +16,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+import quiesce.client
+import quiesce.sql
+import quiesce_core.orientdb
+import quiesce_tools.web
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
 from quiesce_core.schema import constraints
@@ -110,13 +114,13 @@ def test_static_check_finds_table_use(code):
 def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     uses = [
         f"{path}:{node.lineno}"
-        for package in ("client", "orientdb", "sql", "web")
-        for path in (ROOT / "quiesce" / package).glob("*.py")
-        if f"{package}/{path.name}" not in EXEMPT_IN_CLIENT
+        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_tools.web)
+        for path in Path(package.__path__[0]).glob("*.py")
+        if f"{path.parent.name}/{path.name}" not in EXEMPT_IN_CLIENT
         for node in ast.walk(parse(path))
         if isinstance(node, ast.Attribute) and node.attr in CASE_METHODS
     ]
-    assert not uses, "use quiesce.unicode.lower_case"
+    assert not uses, "use quiesce.unicode.to_lower_case"
 
 
 def test_native_code_uses_no_table_of_the_compiler():

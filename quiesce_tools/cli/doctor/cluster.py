@@ -138,7 +138,7 @@ async def fetch_cluster_view(cluster: str, coordinator: str) -> ClusterView:
 
 
 async def _await_response_or_error(call: Awaitable[Result], addresses: str) -> Result | QuiesceError:
-    """Return the answer of a call or its error, after _ANSWER_S at most."""
+    """Return the answer of a call or its error, after _RESPONSE_TIMEOUT_S at most."""
     try:
         async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
             return await call

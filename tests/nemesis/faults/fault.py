@@ -18,7 +18,7 @@ class Fault:
         """Wait until the fault is in force. Its effect on leadership is checked only if `alone` is True.
 
         Raises:
-            NotInForce: the fault has no effect.
+            FaultIneffective: the fault has no effect.
         """
 
     async def heal(self, field: FaultContext) -> None:

@@ -12,7 +12,7 @@ from coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
 from coordinator.repositories.access import resolve_repository
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.daemon.configuration import read_toml
-from quiesce_tools.cli.commands.coordinator import coordinator
+from quiesce_tools.cli.commands.coordinator import start_coordinator
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeyp
     text = 'lease = "10s"\ncluster = ["a:1", "b:2"]\nattempts = 2\nrepository = "/file"\n'
     file.write_text(text + '[repositories]\noffsite = "s3://bucket/shop/"\n')
     answer = CliRunner().invoke(
-        coordinator,
+        start_coordinator,
         ["--config", str(file), "--lease", "3s"],
         env={"QUIESCE_COORDINATOR_REPOSITORY": "/environment", "QUIESCE_COORDINATOR_LEASE": "20s"},
     )

@@ -68,14 +68,14 @@ def _forget_stray(turn: Transition, epoch: int) -> None:
 @pytest.mark.parametrize(
     ("where", "name", "bug"),
     [
-        (Transition, "fence", _publish_without_fence),
-        (machine, "end", _fail_without_release),
-        (machine, "_late", _never_give_up),
-        (Transition, "release_stray", _forget_stray),
-        (machine, "_lease_lost", lambda turn: turn.update_job(lease=None)),
-        (transitions, "_settles", lambda turn, failure: False),
-        (transitions, "_decided", lambda turn: False),
-        (machine, "_keeps_drained", lambda job: False),
+        (Transition, "enter_fence_step", _publish_without_fence),
+        (machine, "end_job", _fail_without_release),
+        (machine, "_handle_step_timeout", _never_give_up),
+        (Transition, "release_stray_lease", _forget_stray),
+        (machine, "_handle_lease_lost", lambda turn: turn.update_job(lease=None)),
+        (transitions, "_settle_if_maybe_published", lambda turn, failure: False),
+        (transitions, "_end_if_decided", lambda turn: False),
+        (machine, "_is_replica_drained", lambda job: False),
     ],
 )
 def test_a_planted_bug_is_found(where: object, name: str, bug: object, monkeypatch: pytest.MonkeyPatch) -> None:

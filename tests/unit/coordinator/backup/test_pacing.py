@@ -171,7 +171,7 @@ async def test_takeover_starts_at_low_rate_and_keeps_baseline(tmp_path: Path) ->
     await two.stop()
 
 
-@pytest.mark.parametrize("fault", ["client_latency", "set_worker_rate"])
+@pytest.mark.parametrize("fault", ["get_client_latency", "set_worker_rate"])
 @pytest.mark.parametrize(
     "error",
     [
@@ -201,7 +201,7 @@ async def test_pacing_errors_never_fail_backup(
     running = await leading.jobs.start_backup(CreateBackupRequest(latency_budget_ms=50), new_repository(tmp_path))
     await until(lambda: running.job.step is BackupStep.SNAPSHOT)
     await until(lambda: failed_calls)
-    if fault == "client_latency":
+    if fault == "get_client_latency":
         # Late answers lower the rate. After other errors, only the first rate is sent.
         limit = INITIAL_RATE if isinstance(error, errors.DeadlineExceeded) else INITIAL_RATE + 1
         await until(lambda: any(rate < limit for rates in get_sent_rates(cluster).values() for rate in rates))
@@ -210,9 +210,9 @@ async def test_pacing_errors_never_fail_backup(
         pass
     await leading.stop()
     assert running.job.state == "succeeded"
-    if fault == "client_latency" and isinstance(error, errors.DeadlineExceeded):
+    if fault == "get_client_latency" and isinstance(error, errors.DeadlineExceeded):
         assert min(map(min, get_sent_rates(cluster).values())) < INITIAL_RATE
-    elif fault == "client_latency":
+    elif fault == "get_client_latency":
         # The latency of clients is unknown, so the rate does not rise.
         assert {rate for rates in get_sent_rates(cluster).values() for rate in rates} == {INITIAL_RATE}
         assert running.job.clients == ClientImpact(

@@ -62,7 +62,7 @@ HOLD = {
     "propose": (FakeCluster, "checkpoint"),
     "snapshot": (FakeCluster, "take_snapshot"),
     "fence": (FakeCluster, "renew_drain"),
-    "publish": (Repositories, "publish"),
+    "publish": (Repositories, "publish_snapshot"),
     "release": (FakeCluster, "undrain"),
 }
 

@@ -193,7 +193,7 @@ async def test_an_interruption_gives_no_verdict_on_the_snapshot(location: str, a
         ({"people": 10, "more": 0}, {}, "there is a database more"),
         (RECORDS, {"content_id": "bad"}, "the content id is bad, and"),
         (RECORDS, {"records": {"people": 1}}, "database people has 1"),
-        (RECORDS, {"finding": "index x: gone", "findings": 3}, "index x: gone, and 2 more"),
+        (RECORDS, {"first_finding": "index x: gone", "finding_count": 3}, "index x: gone, and 2 more"),
     ],
 )
 @in_virtual_time

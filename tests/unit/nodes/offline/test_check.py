@@ -237,26 +237,26 @@ def test_missing_files_are_found(node: Path, lost: str) -> None:
 
 
 def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from quiesce_tools.cli.commands.check import check
+    from quiesce_tools.cli.commands.check import check_node
 
-    assert check.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
+    assert check_node.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert facts["sound"] is True
     assert facts["last_index"] == run_check(node).log.last[0]  # type: ignore[index]
     assert facts["examined"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])
-    assert check.main([str(node)], standalone_mode=False, obj=_output()) == DamagedLog.exit_code
+    assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == DamagedLog.exit_code
     text = capsys.readouterr().out
     assert f"DAMAGED: {last} at byte" in text
     assert "quiesce nodes remove" in text
     holder = DataDirectory(node)
     holder.lock()
     with pytest.raises(DirectoryInUse):
-        check.main([str(node)], standalone_mode=False, obj=_output())
+        check_node.main([str(node)], standalone_mode=False, obj=_output())
     holder.unlock()
     with pytest.raises(FileUnusable):
-        check.main([str(node.parent)], standalone_mode=False, obj=_output())
+        check_node.main([str(node.parent)], standalone_mode=False, obj=_output())
     assert not (node.parent / "lock").exists()
 
 

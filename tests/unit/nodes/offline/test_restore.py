@@ -32,7 +32,7 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
-from quiesce_tools.cli.commands.restore import restore
+from quiesce_tools.cli.commands.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, check_byte_flips, take_snapshot
@@ -133,7 +133,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("step", ["StoreLoader", "content_id_of", "initialise_log", "write_identity"])
+@pytest.mark.parametrize("step", ["StoreLoader", "compute_store_content_id", "initialise_log", "write_identity"])
 def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -279,7 +279,7 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     arguments = ["latest", "--repository", repository.location, "--data", str(directory), "--nodes", "2"]
     before = os.umask(0o022)
     try:
-        done = CliRunner().invoke(restore, arguments, obj=Output(output_format="json"), catch_exceptions=False)
+        done = CliRunner().invoke(restore_snapshot, arguments, obj=Output(output_format="json"), catch_exceptions=False)
     finally:
         os.umask(before)
     assert done.exit_code == 0, done.output

@@ -144,7 +144,9 @@ class PowerLoss(BaseException):
     """Not an Exception: nothing on the way may take it for an answer."""
 
 
-@pytest.mark.parametrize("step", ["take_over", "_bring_forward", "_read_back", "initialise_log", "write_identity"])
+@pytest.mark.parametrize(
+    "step", ["clone_store_directory", "_replay_log", "_verify_store_readable", "initialise_log", "write_identity"]
+)
 @pytest.mark.parametrize("after", [False, True])
 def test_crash_leaves_no_node_and_salvage_can_be_repeated(
     old: Path, tmp_path: Path, step: str, after: bool, monkeypatch: pytest.MonkeyPatch

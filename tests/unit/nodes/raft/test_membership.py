@@ -179,7 +179,7 @@ async def test_node_removed_while_down_learns_it_without_disruption(tmp_path, mo
 
 
 async def test_removed_leader_stops_and_cluster_continues(tmp_path):
-    async with InProcessCluster(tmp_path, departure_s=1.0) as cluster:
+    async with InProcessCluster(tmp_path, removal_timeout_s=1.0) as cluster:
         await cluster.adopt()
         leader = await cluster.leader()
         change = Command(change_membership=MembershipChange(remove=leader.id))

@@ -42,7 +42,7 @@ class FakeLeader:
         self.members = ClusterMembers(
             node_id=LEADER, lineage=Lineage("c", "shop"), backup_priority=0, nobackup=False,
             consensus=SimpleNamespace(
-                status=lambda: status, addresses=dict, members=dict,
+                get_status=lambda: status, get_client_addresses=dict, get_member_addresses=dict,
                 propose=self._propose, transfer_leadership=self._transfer_leadership,
             ),
             state=self, proposals=None, serving_control=self,

@@ -107,7 +107,7 @@ async def test_call_for_another_cluster_is_refused():
         async with calls.admit_read(FakeContext(quiesce_cluster_id="y")):
             pass
     with pytest.raises(WrongCluster):
-        calls.change(FakeContext(quiesce_cluster_id="y"), REQUEST)
+        calls.admit_change(FakeContext(quiesce_cluster_id="y"), REQUEST)
 
 
 async def test_scan_limit_does_not_block_reads():
@@ -127,14 +127,14 @@ async def test_drained_node_redirects_reads_and_accepts_changes():
     with pytest.raises(OutOfService, match=r"backup, for me.*a:1, c:3"):
         async with calls.admit_read(FakeContext()):
             pass
-    assert calls.change(FakeContext(remaining=2.5), REQUEST) == 2.5
+    assert calls.admit_change(FakeContext(remaining=2.5), REQUEST) == 2.5
 
 
 def test_a_change_with_an_unknown_field_is_refused():
     calls, _ = make_calls()
     newer = record_pb2.OpenSessionRequest.FromString(b"\x98\x06\x01")
     with pytest.raises(InvalidRequest, match="OpenSessionRequest has an unknown field with number 99"):
-        calls.change(FakeContext(), newer)
+        calls.admit_change(FakeContext(), newer)
 
 
 async def test_catching_up_node_refuses_reads_with_reason():

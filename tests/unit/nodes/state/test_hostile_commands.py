@@ -256,7 +256,7 @@ def replica_cluster(replica: Replica) -> int:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("place", ["set_database", "counted", "set_allocation"])
+@pytest.mark.parametrize("place", ["set_database", "get_definition_with_counters", "set_next_ids"])
 def test_fault_in_a_change_of_schema_leaves_no_trace(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, fault: type[Exception], place: str
 ) -> None:

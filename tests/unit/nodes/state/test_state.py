@@ -123,10 +123,10 @@ import sys, os
 from pathlib import Path
 from tests.unit.nodes.state.entries import *
 replica = Replica(Path({directory!r}))
-replica.ok(new_database())
-replica.ok(alter(new_class("Person"), new_index("Person", "name")))
+replica.apply_ok(new_database())
+replica.apply_ok(alter(new_class("Person"), new_index("Person", "name")))
 for n in range(50):
-    replica.ok(write(create("Person", name=str(n))))
+    replica.apply_ok(write(create("Person", name=str(n))))
     print(replica.state.applied[0], flush=True)
 os.kill(os.getpid(), 9)
 """
@@ -204,12 +204,12 @@ from pathlib import Path
 from tests.unit.nodes.state.entries import *
 from quiesce.errors import DiskFailed
 replica = Replica(Path({directory!r}))
-replica.ok(new_database())
+replica.apply_ok(new_database())
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, 200_000))
 try:
     for n in range(100):
-        replica.ok(write(*[create_in(3, b'{{"n":"' + b'x' * 9000 + b'"}}')]))
+        replica.apply_ok(write(*[create_in(3, b'{{"n":"' + b'x' * 9000 + b'"}}')]))
         print(replica.state.applied[0], flush=True)
 except DiskFailed as error:
     print(error, file=sys.stderr)
@@ -270,7 +270,7 @@ def test_the_store_is_not_synced_for_the_checkpoint_of_a_backup(
 
     replica = Replica(tmp_path)
     [outcome] = replica.apply_ok(drain(1))
-    for name in ("checkpoint", "flush", "sync"):
+    for name in ("create_checkpoint", "flush", "sync"):
         monkeypatch.setattr(Engine, name, stop)
     monkeypatch.setattr(os, "fsync", stop)
     data = DataDirectory(tmp_path)

@@ -156,7 +156,7 @@ def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
 @pytest.mark.parametrize(
     ("ask", "error"),
     [
-        (lambda view: view.database("none"), UnknownDatabase),
+        (lambda view: view.get_database("none"), UnknownDatabase),
         (lambda view: view.scan_cluster("people", 99), UnknownRecordCluster),
         (lambda view: view.lookup("people", "none", [b"[]"], 1), UnknownIndex),
         (lambda view: view.lookup("people", "Person.name", [b"[]"], 1), InvalidRequest),
@@ -279,9 +279,9 @@ from pathlib import Path
 from nodes.store import CheckpointReader
 directory = Path({str(tmp_path / "cp")!r})
 with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:
-    [database] = reader.databases()
-    print(reader.applied[0], database.clusters[6].records, list(reader.pages(database.id)))
-    print([(page, records) for page in (0, 1) for _, records in two.segments(database.id, 6, page)])
+    [database] = reader.list_databases()
+    print(reader.applied[0], database.clusters[6].records, list(reader.iter_page_stamps(database.id)))
+    print([(page, records) for page in (0, 1) for _, records in two.iter_page_segments(database.id, 6, page)])
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
     applied = people.state.applied[0] - 1

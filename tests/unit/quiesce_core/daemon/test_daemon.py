@@ -26,12 +26,12 @@ MIB = 1 << 20
 
 _ENDS_AND_GETS_SIGNALS = """
 import os, signal, sys
-from quiesce_core.daemon.process import run_process
+from quiesce_core.daemon.process import run_daemon_process
 
 async def daemon():
     pass
 
-run_process(daemon, None)
+run_daemon_process(daemon, None)
 for number in (signal.SIGINT, signal.SIGTERM):
     os.kill(os.getpid(), number)
 sys.exit(10)
@@ -44,7 +44,7 @@ def test_a_signal_after_the_end_does_not_replace_the_exit_code() -> None:
 
 def test_daemon_does_not_import_rich() -> None:
     # `speed_up_imports` cannot prevent it after structlog was imported.
-    code = "import sys, nodes.command, coordinator.command; sys.exit('structlog' in sys.modules)"
+    code = "import sys; from quiesce_tools.cli.commands import node, coordinator; sys.exit('structlog' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60).returncode == 0
 
 
@@ -52,8 +52,8 @@ _HANGS_WITH_THE_INTERPRETER_LOCK = """
 import ctypes
 from quiesce_core.daemon import process
 
-process._EXIT_S = 0.1
-process.exit_soon()
+process._EXIT_TIMEOUT_S = 0.1
+process.schedule_forced_exit()
 ctypes.PyDLL(None).sleep(60)
 """
 

@@ -91,7 +91,7 @@ def test_only_the_owner_and_a_group_that_is_allowed_can_read(tmp_path: Path) -> 
     assert modes == {"private": ["0o700"] * 3 + ["0o600"], "shared": ["0o2770"] * 3 + ["0o660"]}
 
 
-@pytest.mark.parametrize("step", ["_write_durably", "_move_new", "fsync"])
+@pytest.mark.parametrize("step", ["_write_durably", "_move_if_absent", "fsync"])
 @pytest.mark.parametrize(
     ("code", "error"),
     [
@@ -126,8 +126,8 @@ def test_a_step_that_fails_leaves_no_object(
 def test_crash_before_rename_leaves_no_object(store: DirectoryStore) -> None:
     script = (
         "import os, sys; from pathlib import Path; from quiesce_core.repository import DirectoryStore, storage\n"
-        "storage._move_new = lambda part, path: os.kill(os.getpid(), 9)\n"
-        "DirectoryStore(Path(sys.argv[1])).put_new('a/object', b'data')"
+        "storage._move_if_absent = lambda part, path: os.kill(os.getpid(), 9)\n"
+        "DirectoryStore(Path(sys.argv[1])).put_if_absent('a/object', b'data')"
     )
     died = subprocess.run([sys.executable, "-c", script, str(store.root)], check=False)
     assert died.returncode == -9

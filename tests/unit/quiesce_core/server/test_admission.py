@@ -424,7 +424,7 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
 
 
 class RecordedLatencies(list[float]):
-    def add(self, seconds: float, _now_s: float) -> None:
+    def record_latency(self, seconds: float, _now_s: float) -> None:
         self.append(seconds)
 
 

@@ -40,7 +40,7 @@ def test_request_memory_is_sum_of_other_limits() -> None:
 
 @pytest.mark.parametrize(("limits_of_files", "connections"), [("-Sn 1024", 2_048), ("-n 1024", 256), ("-n 600", 150)])
 def test_connection_limit_reserves_file_descriptors(limits_of_files: str, connections: int) -> None:
-    program = "from quiesce_core.server.server import max_connections as most; print(most(), most())"
+    program = "from quiesce_core.server.server import reserve_connection_limit as most; print(most(), most())"
     shell = f"ulimit {limits_of_files}; exec {sys.executable} -c '{program}'"
     answer = subprocess.run(["sh", "-c", shell], check=True, capture_output=True, text=True, timeout=60)
     assert answer.stdout.split() == [str(connections)] * 2

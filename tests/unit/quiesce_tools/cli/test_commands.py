@@ -13,7 +13,6 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
 
 from quiesce.errors import ExitCode, InvalidRequest, NotServing, SeveralClusters, Unavailable, UnknownNode
 from quiesce.text import format_time
@@ -30,35 +29,32 @@ from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
 
 
 @pytest.fixture
-def plugin(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A command `plugin`, as the daemons' packages bring theirs."""
+def probe(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """A command `probe`, as the daemons' packages bring theirs."""
     seen: list[str] = []
 
-    @click.group(name="plugin")
+    @click.group(name="probe")
     @cluster_option
-    def plugin(cluster: str) -> None:
-        """Do what a plug-in does."""
+    def probe(cluster: str) -> None:
+        """Run the commands of a test."""
 
-    @plugin.command()
+    @probe.command()
     @cluster_option
     @pass_output
     def say(output: Output, cluster: str) -> None:
         seen.append(cluster)
         output.print_result({"cluster": cluster}, f"cluster {cluster}")
 
-    @plugin.command()
+    @probe.command()
     def fail() -> None:
         raise UnknownNode(node_id=9, known="1, 2, 3")
 
-    @plugin.command()
+    @probe.command()
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    class Entry:
-        def load(self) -> click.Command:
-            return plugin
-
-    monkeypatch.setattr(main, "_discover_plugins", lambda: {"plugin": Entry()})
+    monkeypatch.setitem(main._COMMANDS, "probe", ("health:probe", ""))
+    monkeypatch.setattr("quiesce_tools.cli.commands.health.probe", probe, raising=False)
     return seen
 
 
@@ -77,16 +73,12 @@ def test_help_lists_every_command_and_imports_none() -> None:
     assert {"up", "nodes", "backup", "restore", "import", "export", "node", "coordinator", "completion"} <= {*listed}
 
 
-def test_help_lists_unknown_plugin(plugin: list[str]) -> None:
-    assert "Do what a plug-in does." in CliRunner().invoke(main.cli, ["--help"]).output
-
-
 @pytest.mark.parametrize(
     "arguments",
-    [["--output", "json", "plugin", "say"], ["plugin", "--output", "json", "say"], ["plugin", "say", "--output=json"]],
+    [["--output", "json", "probe", "say"], ["probe", "--output", "json", "say"], ["probe", "say", "--output=json"]],
 )
 def test_output_option_is_accepted_at_any_position(
-    plugin: list[str], arguments: list[str], capsys: pytest.CaptureFixture[str]
+    probe: list[str], arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main.run(arguments) == 0
     assert json.loads(capsys.readouterr().out)["type"] == "result"
@@ -95,36 +87,36 @@ def test_output_option_is_accepted_at_any_position(
 @pytest.mark.parametrize(
     ("arguments", "seen"),
     [
-        (["plugin", "--cluster", "a:1", "say"], "a:1"),
-        (["plugin", "say", "--cluster", "b:1"], "b:1"),
-        (["plugin", "--cluster", "a:1", "say", "--cluster", "b:1"], "b:1"),
+        (["probe", "--cluster", "a:1", "say"], "a:1"),
+        (["probe", "say", "--cluster", "b:1"], "b:1"),
+        (["probe", "--cluster", "a:1", "say", "--cluster", "b:1"], "b:1"),
     ],
 )
 def test_cluster_option_is_accepted_before_or_after_subcommand(
-    plugin: list[str], arguments: list[str], seen: str
+    probe: list[str], arguments: list[str], seen: str
 ) -> None:
     assert main.run(arguments) == 0
-    assert plugin == [seen]
+    assert probe == [seen]
 
 
-def test_cluster_address_comes_from_environment(plugin: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_address_comes_from_environment(probe: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUIESCE_CLUSTER", "e:1")
-    assert main.run(["plugin", "say"]) == 0
-    assert main.run(["plugin", "--cluster", "a:1", "say"]) == 0
-    assert plugin == ["e:1", "a:1"]
+    assert main.run(["probe", "say"]) == 0
+    assert main.run(["probe", "--cluster", "a:1", "say"]) == 0
+    assert probe == ["e:1", "a:1"]
 
 
-def test_typed_error_sets_message_and_exit_code(plugin: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["plugin", "fail"]) == UnknownNode.exit_code
+def test_typed_error_sets_message_and_exit_code(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["probe", "fail"]) == UnknownNode.exit_code
     assert (
         capsys.readouterr().err == "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3.\n"
     )
-    assert main.run(["plugin", "fail", "--output", "json"]) == UnknownNode.exit_code
+    assert main.run(["probe", "fail", "--output", "json"]) == UnknownNode.exit_code
     assert json.loads(capsys.readouterr().err)["reason"] == "UNKNOWN_NODE"
 
 
-def test_exit_codes_of_ctrl_c_and_usage_error(plugin: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["plugin", "interrupt"]) == 130
+def test_exit_codes_of_ctrl_c_and_usage_error(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["probe", "interrupt"]) == 130
     assert main.run(["nonsense"]) == 2
     assert "No such command" in capsys.readouterr().err
 

@@ -36,7 +36,7 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     # Nothing listens at the addresses of these tests.
     monkeypatch.setattr(databases, "TIMEOUT_S", 0.2)
     for module in (options, context):
-        monkeypatch.setattr(module, "find_cluster_id", lambda addresses: ids.get(addresses, ""))
+        monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses: ids.get(addresses, ""))
     return ids
 
 
@@ -57,11 +57,8 @@ def used(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def sub(cluster: str, coordinator: str) -> None:
         seen[:] = [cluster, coordinator]
 
-    class Entry:
-        def load(self) -> click.Command:
-            return probe
-
-    monkeypatch.setattr(main, "_discover_plugins", lambda: {"probe": Entry()})
+    monkeypatch.setitem(main._COMMANDS, "probe", ("health:probe", ""))
+    monkeypatch.setattr("quiesce_tools.cli.commands.health.probe", probe, raising=False)
     return seen
 
 

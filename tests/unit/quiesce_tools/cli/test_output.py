@@ -203,7 +203,7 @@ def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.M
 
 def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() -> None:
     terminal, side = os.openpty()
-    ask = "from quiesce_tools.cli.output import Output; print(Output.secret('Password'))"
+    ask = "from quiesce_tools.cli.output import Output; print(Output.prompt_password('Password'))"
     # The first terminal that the leader of a new session opens becomes /dev/tty.
     command = ["sh", "-c", 'exec 3<>"$1"; exec "$2" -c "$3"', "sh", os.ttyname(side), sys.executable, ask]
     with subprocess.Popen(
@@ -252,7 +252,7 @@ def test_commands_print_through_output_only() -> None:
     direct = re.compile(r"\bprint\(|click\.(echo|secho|confirm|prompt)\(|std(out|err)\.write\(")
     found = {
         str(path.relative_to(root))
-        for package in ("quiesce", "nodes", "coordinator")
+        for package in ("quiesce", "quiesce_core", "nodes", "coordinator", "quiesce_tools")
         for path in (root / package).rglob("*.py")
         if direct.search(path.read_text())
     }

@@ -13,7 +13,7 @@ from nodes.data_directory import DataDirectory, read_identity
 from quiesce.errors import ClusterAlive, ConfirmationRequired, DirectoryInUse, FileUnusable, Unavailable
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
-from quiesce_tools.cli.commands.salvage import salvage
+from quiesce_tools.cli.commands.salvage import salvage_data
 from quiesce_tools.cli.output import Output
 from tests.unit.nodes.offline.directories import make_survivor_node, read_tree
 from tests.unit.nodes.state.entries import adopt, command, new_database
@@ -38,7 +38,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 def run(*arguments: object, asked: str | None = None, json_lines: bool = False) -> Result:
     return CliRunner().invoke(
-        salvage, list(map(str, arguments)), obj=Output(output_format="json" if json_lines else "text"), input=asked
+        salvage_data, list(map(str, arguments)), obj=Output(output_format="json" if json_lines else "text"), input=asked
     )
 
 

@@ -304,10 +304,10 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
 def test_children_die_with_their_parent_however_it_ends(tmp_path: Path) -> None:
     program = (
         "import asyncio, pathlib, sys\n"
-        "from quiesce_tools.cli.supervisor import Processes\n"
+        "from quiesce_tools.cli.supervisor import ChildProcesses\n"
         "child = [sys.executable, '-I', '-S', '-c', "
         "'import os, time; print(os.getpid(), flush=True); time.sleep(60)']\n"
-        f"asyncio.run(Processes({{'c': child}}, pathlib.Path({str(tmp_path)!r}), print).run())\n"
+        f"asyncio.run(ChildProcesses({{'c': child}}, pathlib.Path({str(tmp_path)!r}), print).run())\n"
     )
     with subprocess.Popen([sys.executable, "-c", program]) as parent:
         log = tmp_path / "c.log"
