@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from demo.journal import Acknowledged
 from nodes.store.schema import DatabaseSchema
 from quiesce.indexing import build_index_entries
-from quiesce.records.body import validate_and_read_class
 from quiesce.rpc import open_channel
 from quiesce.rpc.tls import build_auth_metadata, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
+from quiesce_core.schema.bodies import validate_and_read_class
 
 Place = tuple[int, int]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta, tzinfo
 
 DAY_MS = 24 * 3_600_000
@@ -176,3 +176,8 @@ def format_protection(encrypted: bool, lock_days: int) -> str:
     """Return the protection of a repository, such as `encrypted, locked for 30 days`."""
     locks = f"locked for {format_amount(lock_days, 'days')}" if lock_days else "not locked"
     return f"{'encrypted' if encrypted else 'not encrypted'}, {locks}"
+
+
+def format_progress_details(details: Mapping[str, object]) -> list[str]:
+    """Return further values of a progress as text, such as `records 79,505`."""
+    return [f"{name} {value:,}" if isinstance(value, int) else f"{name} {value}" for name, value in details.items()]

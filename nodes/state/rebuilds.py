@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from nodes.state.working import PendingChanges, WorkingState
+from nodes.state.pending import PendingChanges
+from nodes.state.working import WorkingState
 from nodes.store import keys
 from nodes.store.case_folding_repair import (
     IndexRepair,

@@ -11,19 +11,16 @@ from __future__ import annotations
 import itertools
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
+from nodes.state.pending import PendingChanges
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.errors import InvalidRequest, OutcomeForgotten, SequenceReused, SessionExpired
 from quiesce.limits import OUTCOMES, OUTCOMES_BYTES, SESSION_OUTCOMES, SESSIONS
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import OpenSessionResponse, WriteRequest
-
-if TYPE_CHECKING:
-    from nodes.state.working import PendingChanges
 
 # In log time.
 EXPIRES_AFTER_MS = 3_600_000

@@ -10,8 +10,9 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from nodes.state.pending import Changes
 from nodes.state.rebuilds import compute_entry_corrections
-from nodes.state.working import Changes, WriteSet
+from nodes.state.working import WriteSet
 from nodes.store import keys
 from nodes.store.case_folding_repair import has_unicode_16_letters
 from nodes.store.engine import INDEXES
@@ -32,7 +33,6 @@ from quiesce.errors import (
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
-from quiesce.records.body import validate_and_read_class, validate_strictly_and_read_class
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import (
@@ -47,6 +47,7 @@ from quiesce.v1.record_pb2 import (
     WriteResponse,
 )
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
+from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
 
 # An index, its new keys, and the record id of each key.

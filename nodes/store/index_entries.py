@@ -30,10 +30,10 @@ from quiesce.indexing import (
     is_updated_by_writes,
     plan_index,
 )
-from quiesce.records.body import make_field_reader
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
+from quiesce_core.schema.bodies import make_field_reader
 from quiesce_core.snapshot.pages import KeyOwner
 
 # The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native

@@ -11,10 +11,10 @@ from functools import cached_property
 
 from quiesce.errors import EngineCluster, UnknownClass, UnknownIndex, UnknownRecordCluster
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
-from quiesce.records.body import FieldReader, make_field_reader
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, IndexField, RecordCluster
+from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
 

@@ -79,6 +79,8 @@ class WorkerProcess(Generic[Report]):
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
+                # Without -P, a `nodes.py` in the current directory would hide the package.
+                "-P",
                 "-m",
                 "nodes.worker",
                 *self._arguments,

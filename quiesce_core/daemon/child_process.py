@@ -16,6 +16,9 @@ from quiesce_core.base import parent_death
 from quiesce_core.daemon.process import NOTIFY_SOCKET
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 
+# The command belongs to the layer above: see docs/design.md. Without -P, Python searches the current directory first,
+# and a user's `nodes.py` there would hide our package.
+QUIESCE_COMMAND = (sys.executable, "-P", "-m", "quiesce_tools")
 # `quiesce check` writes all its findings in one line.
 _LINE_BYTES = 16 << 20
 _KILL_TIMEOUT_S = 5.0
@@ -50,7 +53,8 @@ class ChildCommand:
         with log_path.open("ab") as output:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid())),
-                *(sys.executable, "-m", "quiesce_tools", *arguments),
+                *QUIESCE_COMMAND,
+                *arguments,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE if capture_stdout else output,
                 stderr=output,

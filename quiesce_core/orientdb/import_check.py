@@ -16,7 +16,6 @@ from typing import Any
 from quiesce.errors import DuplicateKeyInExport, InvalidDocument, UnfitRecordInExport
 from quiesce.indexing import IndexPlan, build_index_entries, decode_key, fill_index_field_defaults, plan_index
 from quiesce.limits import GET_IDS, RECORD_BYTES
-from quiesce.records.body import FieldReader, make_field_reader, validate_and_read_class
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
@@ -25,6 +24,7 @@ from quiesce_core.orientdb.record_ids import format_rid
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
 from quiesce_core.orientdb.sections import list_class_and_ancestors
 from quiesce_core.orientdb.survey import SkippedRecord
+from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 
 # The hashes are split into parts. Only one part at a time is loaded into a set, to save memory.
 _HASH_PARTITIONS = 64

@@ -14,7 +14,6 @@ from functools import cached_property
 import msgspec
 
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict, QuiesceError
-from quiesce.records.body import FieldReader, make_field_reader, validate_and_read_class
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,
@@ -43,6 +42,7 @@ from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, RidMap
 from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.sections import copy_class_with_clusters, list_class_and_ancestors
 from quiesce_core.orientdb.survey import ExportSurvey
+from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 from quiesce_core.schema.changes import change_schema, check_definition_size
 from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
 

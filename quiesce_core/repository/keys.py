@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryLocked, RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
+from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
 from quiesce_core.repository.protection import (
     KEY_FILE_VARIABLE,
     PLAIN_VARIABLE,
@@ -31,7 +32,6 @@ from quiesce_core.repository.protection import (
     format_init_command,
     needs_encryption,
 )
-from quiesce_core.repository.repository import check_lockable, create_format_file, open_store, parse_format_file
 from quiesce_core.repository.storage import FORMAT, KEYS, ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -20,14 +19,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
-    RepositoryUnusable,
     SnapshotExists,
     SnapshotObjectGone,
     UnknownSnapshot,
 )
-from quiesce.text import clock_ms
+from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository import markers, storage
+from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
     Protection,
@@ -35,14 +34,12 @@ from quiesce_core.repository.protection import (
     check_creatable,
     check_protection,
 )
-from quiesce_core.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
+from quiesce_core.repository.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import (
     MalformedObject,
     PackEntry,
     compute_digest,
     parse_pack_index,
-    seal_json,
-    unseal_json,
 )
 from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import (
@@ -68,11 +65,6 @@ _ManifestCache = dict[tuple[str, str], Manifest | None]
 _MANIFEST_CACHES: dict[tuple[str, Protection], _ManifestCache] = {}
 # The length of a nonce. With a nonce, an object with the same content gets another name.
 NONCE_BYTES = 16
-# The encryption that version 2 of the format has.
-ENCRYPTION = "aes-256-gcm"
-# A lock cannot be undone, so a typing error must not lock objects for a century.
-MAX_LOCK_DAYS = 3_650
-_REPOSITORY_ID = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
 
 class ObjectLockSettings(NamedTuple):
@@ -80,6 +72,13 @@ class ObjectLockSettings(NamedTuple):
 
     bucket: Bucket
     days: int
+
+    def lock(self, stored_names: Iterable[str], until_ms: int) -> None:
+        """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
+        # Imported here, because the library takes time to load.
+        from quiesce_core.repository.versions import BucketVersions
+
+        BucketVersions(self.bucket).lock(stored_names, until_ms)
 
 
 def open_repository(
@@ -139,68 +138,6 @@ def open_repository(
         keyring = unlock_keyring(objects, protection.id, [key] if key else read_configured_keys(objects.location))
         return Repository(objects, protection.id, EncryptedStore(objects, keyring), locking)
     return Repository(objects, protection.id, locking=locking)
-
-
-def check_lockable(location: Path | Bucket) -> None:
-    """Check that a storage can lock objects. Raises RepositoryUnusable otherwise."""
-    if not isinstance(location, Bucket):
-        raise RepositoryUnusable(repository=location, detail="only objects in a bucket can be locked")
-    # Imported here, because the library takes time to load.
-    from quiesce_core.repository.versions import BucketVersions
-
-    BucketVersions(location).check_lockable()
-
-
-def parse_format_file(objects: ObjectStore, data: bytes) -> Protection:
-    """Return the content of a format file."""
-    try:
-        document = unseal_json(data)
-    except MalformedObject as error:
-        raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail=error) from error
-    version, encryption, lock_days = (
-        document.get("version"),
-        document.get("encryption", ""),
-        document.get("lock_days", 0),
-    )
-    is_supported = encryption in ("", ENCRYPTION) and type(lock_days) is int and 0 <= lock_days <= MAX_LOCK_DAYS
-    if document.get("format") != _FORMAT_NAME or not is_supported or version != (2 if encryption or lock_days else 1):
-        detail = (
-            f"it has format {document.get('format')}, version {version} {encryption}; "
-            f"this software knows {_FORMAT_NAME}, versions 1 and 2"
-        )
-        raise RepositoryUnusable(repository=objects.location, detail=detail)
-    if not isinstance(document.get("id"), str) or not _REPOSITORY_ID.fullmatch(document["id"]):
-        # An empty id would turn the cluster's expectation into a mere minimum.
-        raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail="it has no valid id")
-    return Protection(document["id"], bool(encryption), lock_days)
-
-
-def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] = lambda: True) -> ObjectStore:
-    """Return the storage in a directory or in a bucket. `has_waiting_clients`: see `DirectoryStore`."""
-    if isinstance(location, Path):
-        return DirectoryStore(location, has_waiting_clients)
-    # Most processes never use a bucket, and the libraries take time to load.
-    if location.as_of:
-        from quiesce_core.repository.versions import AsOfStore
-
-        return AsOfStore(location)
-    from quiesce_core.repository.bucket import BucketStore
-
-    return BucketStore(location)
-
-
-def create_format_file(objects: ObjectStore, protection: Protection) -> bytes:
-    """Write the format file of a new repository, and return the one that is there now."""
-    objects.check_empty()
-    options = {"encryption": ENCRYPTION if protection.encrypted else "", "lock_days": protection.lock_days}
-    set_options = {key: value for key, value in options.items() if value}
-    data = seal_json({"format": _FORMAT_NAME, "version": 2 if set_options else 1, **set_options, "id": protection.id})
-    objects.put_if_absent(storage.FORMAT, data)
-    if objects.put_if_absent(storage.FORMAT, data):
-        # Some servers ignore the condition. Two writers could then destroy each other's objects.
-        detail = "its server overwrites objects instead of refusing to. It must support `If-None-Match: *`"
-        raise RepositoryUnusable(repository=objects.location, detail=detail)
-    return objects.get(storage.FORMAT)
 
 
 class Repository:
@@ -373,9 +310,7 @@ class Repository:
 
     def _lock_object(self, name: str) -> None:
         if self.locking is not None:
-            from quiesce_core.repository.versions import lock_object
-
-            lock_object(self.locking, self.objects.to_stored_name(name), clock_ms())
+            self.locking.lock([self.objects.to_stored_name(name)], compute_lock_end_ms(clock_ms(), self.locking.days))
 
     def read_table(self, manifest: Manifest) -> PageTable:
         """Return the page table of a snapshot.
@@ -504,9 +439,7 @@ def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) ->
         unusable_name = find_unusable_object(repository, manifest)
         if unusable_name is None:
             if repository.locking is not None:
-                from quiesce_core.repository.versions import lock_snapshot_objects
-
-                lock_snapshot_objects(repository, repository.locking, manifest, now_ms)
+                _lock_snapshot_objects(repository, repository.locking, manifest, now_ms)
             if not objects.put_if_absent(name, data) and (existing_data := objects.get(name)) != data:
                 if is_withdrawal(existing_data):
                     raise LeaseLost(epoch=manifest.log_position.epoch)
@@ -552,4 +485,48 @@ def find_missing_object(repository: Repository, manifest: Manifest, pack_sizes: 
     )
 
 
-_FORMAT_NAME = "quiesce-repository"
+def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
+    """Return until when the objects of a snapshot are locked: for `days`, and up to a quarter longer.
+
+    The result is a multiple of this quarter. So the locks of successive snapshots mostly end at the same time, and only
+    the first of them has to extend the lock of an object that they share.
+    """
+    quarter = days * DAY_MS // 4
+    return -(-(snapshot_ms + days * DAY_MS) // quarter) * quarter
+
+
+def _lock_snapshot_objects(
+    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, now_ms: int
+) -> None:
+    """Lock all objects that a snapshot needs, except for its manifest.
+
+    Raises:
+        RepositoryUnusable: an object could not be locked.
+    """
+    until_ms = compute_lock_end_ms(max(now_ms, manifest.ended_ms), locking.days)
+    names = {*list_snapshot_objects(manifest), *list_format_and_key_objects(repository)} - _find_packs_locked_by_base(
+        repository, locking, manifest, until_ms
+    )
+    locking.lock(map(repository.objects.to_stored_name, sorted(names)), until_ms)
+
+
+def list_format_and_key_objects(repository: Repository) -> Iterable[str]:
+    """Return the objects without which no snapshot can be read: the format file, and the keys."""
+    keys = (info.name for info in repository.objects.list_objects(storage.KEYS))
+    return [storage.FORMAT, *(name for name in keys if name.endswith(".json"))]
+
+
+def _find_packs_locked_by_base(
+    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, until_ms: int
+) -> set[str]:
+    """Return the packs that the base of a snapshot has already locked until this time, or longer."""
+    try:
+        base = repository.read_manifest(manifest.base or "")
+    except (UnknownSnapshot, DamagedObject):
+        return set()
+    if compute_lock_end_ms(base.ended_ms, locking.days) < until_ms:
+        return set()
+    # A pack that was uploaded later replaces a damaged one, and is not locked yet.
+    stored_packs = repository.list_packs()
+    packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
+    return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}

@@ -13,9 +13,8 @@ from __future__ import annotations
 import functools
 import os
 import ssl
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -23,14 +22,10 @@ import botocore.session
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from quiesce.errors import DamagedObject, RepositoryUnusable, SnapshotNotLocked, UnknownSnapshot
-from quiesce.text import DAY_MS, format_time
+from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import Bucket
-from quiesce_core.repository import storage
 from quiesce_core.repository.bucket import REMEDIES, BucketStore, read_file_credentials
-from quiesce_core.repository.repository import ObjectLockSettings, Repository, list_snapshot_objects
 from quiesce_core.repository.storage import MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
-from quiesce_core.snapshot.manifest import Manifest
 
 if TYPE_CHECKING:
     from obstore import GetOptions, GetResult
@@ -208,90 +203,3 @@ class AsOfStore(BucketStore):
 
     def _build_read_only_error(self) -> RepositoryUnusable:
         return RepositoryUnusable(repository=self.location, detail="the past cannot be changed")
-
-
-def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:
-    """Return until when the objects of a snapshot are locked: for `days`, and up to a quarter longer.
-
-    The result is a multiple of this quarter. So the locks of successive snapshots mostly end at the same time, and only
-    the first of them has to extend the lock of an object that they share.
-    """
-    quarter = days * DAY_MS // 4
-    return -(-(snapshot_ms + days * DAY_MS) // quarter) * quarter
-
-
-def lock_snapshot_objects(repository: Repository, locking: ObjectLockSettings, manifest: Manifest, now_ms: int) -> None:
-    """Lock all objects that a snapshot needs, except for its manifest.
-
-    Raises:
-        RepositoryUnusable: an object could not be locked.
-    """
-    until_ms = compute_lock_end_ms(max(now_ms, manifest.ended_ms), locking.days)
-    names = {*list_snapshot_objects(manifest), *_list_format_and_key_objects(repository)} - _find_packs_locked_by_base(
-        repository, locking, manifest, until_ms
-    )
-    BucketVersions(locking.bucket).lock(map(repository.objects.to_stored_name, sorted(names)), until_ms)
-
-
-def lock_object(locking: ObjectLockSettings, stored_name: str, now_ms: int) -> None:
-    """Lock one object, given its name in the bucket. Raises RepositoryUnusable if that fails."""
-    BucketVersions(locking.bucket).lock([stored_name], compute_lock_end_ms(now_ms, locking.days))
-
-
-def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[int, int], None]) -> int:
-    """Read the locks of all objects of a snapshot, and return when the first of them ends, in Unix milliseconds.
-
-    `progress` gets the number of objects done, and their total.
-
-    Raises:
-        SnapshotNotLocked: an object is not locked for as long as the repository promises.
-        RepositoryUnusable: the repository has no locks, or they cannot be read.
-    """
-    locking = repository.locking
-    if locking is None or locking.bucket.as_of:
-        detail = "it was created without --lock-days" if locking is None else "only the present locks can be read"
-        raise RepositoryUnusable(repository=repository.location, detail=detail)
-    promised_ms = manifest.ended_ms + locking.days * DAY_MS
-    names = [
-        storage.format_manifest_name(manifest.snapshot_id),
-        *_list_format_and_key_objects(repository),
-        *list_snapshot_objects(manifest),
-    ]
-    ends_ms: list[int] = []
-    stored_names = [repository.objects.to_stored_name(name) for name in names]
-    # After an error, this stops the remaining requests.
-    with closing(BucketVersions(locking.bucket).iter_lock_ends(stored_names)) as lock_ends:
-        for name, until_ms in lock_ends:
-            if until_ms < promised_ms:
-                raise SnapshotNotLocked(
-                    snapshot_id=manifest.snapshot_id,
-                    repository=repository.location,
-                    object=name,
-                    until=format_time(until_ms) if until_ms else "now",
-                    promised=format_time(promised_ms),
-                )
-            ends_ms.append(until_ms)
-            progress(len(ends_ms), len(names))
-    return min(ends_ms)
-
-
-def _list_format_and_key_objects(repository: Repository) -> Iterable[str]:
-    """Return the objects without which no snapshot can be read: the format file, and the keys."""
-    keys = (info.name for info in repository.objects.list_objects(storage.KEYS))
-    return [storage.FORMAT, *(name for name in keys if name.endswith(".json"))]
-
-
-def _find_packs_locked_by_base(
-    repository: Repository, locking: ObjectLockSettings, manifest: Manifest, until_ms: int
-) -> set[str]:
-    """Return the packs that the base of a snapshot has already locked until this time, or longer."""
-    try:
-        base = repository.read_manifest(manifest.base or "")
-    except (UnknownSnapshot, DamagedObject):
-        return set()
-    if compute_lock_end_ms(base.ended_ms, locking.days) < until_ms:
-        return set()
-    # A pack that was uploaded later replaces a damaged one, and is not locked yet.
-    stored_packs = repository.list_packs()
-    packs = (pack.digest for pack in base.packs if pack.digest in stored_packs)
-    return {storage.format_pack_name(pack) for pack in packs if stored_packs[pack].modified_ms < base.ended_ms}

@@ -29,6 +29,7 @@ from quiesce.text import (
     format_age,
     format_amount,
     format_duration,
+    format_progress_details,
     format_time,
 )
 
@@ -373,11 +374,6 @@ class _ThrottledProgress:
         if not self._total or not self._done or elapsed_s < RATE_WARMUP_S:
             return None
         return max(self._total - self._done, 0) * elapsed_s / self._done
-
-
-def format_progress_details(details: Mapping[str, object]) -> list[str]:
-    """Return further values of a progress as text, such as `records 79,505`."""
-    return [f"{name} {value:,}" if isinstance(value, int) else f"{name} {value}" for name, value in details.items()]
 
 
 class LineProgress(_ThrottledProgress):

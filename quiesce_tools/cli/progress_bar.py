@@ -10,8 +10,7 @@ from rich.progress import Progress as Bars
 from rich.table import Column
 from rich.text import Text
 
-from quiesce.text import escape_to_single_line, format_amount
-from quiesce_tools.cli.output import format_progress_details
+from quiesce.text import escape_to_single_line, format_amount, format_progress_details
 
 
 class _AmountColumn(ProgressColumn):

@@ -584,7 +584,7 @@ self._working.sessions._sessions = sessions._sessions
         "reserved-keys-unchecked",
         breaks="P12: a node stores a body with its own @rid",
         kill="pytest tests/unit/quiesce/records/test_reserved_keys.py",
-        where="quiesce.records.body:validate_strictly_and_read_class",
+        where="quiesce_core.schema.bodies:validate_strictly_and_read_class",
         changes={"reserved_key_error(body)": "None"},
     ),
     Mutant(
@@ -1035,7 +1035,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         "shared-packs-keep-their-old-locks",
         breaks="immutable backups: the packs that a new snapshot shares with an old one can be deleted too early",
         kill="pytest tests/unit/quiesce_core/repository/test_locks.py -k extends",
-        where="quiesce_core.repository.versions:_find_packs_locked_by_base",
+        where="quiesce_core.repository.repository:_find_packs_locked_by_base",
         changes={"compute_lock_end_ms(base.ended_ms, locking.days) < until_ms": "False"},
     ),
     Mutant(

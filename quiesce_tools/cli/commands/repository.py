@@ -17,8 +17,8 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.check import ObjectDamage, check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot, open_copy_target
 from quiesce_core.repository.encrypted import EncryptedStore
+from quiesce_core.repository.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection
-from quiesce_core.repository.repository import MAX_LOCK_DAYS
 from quiesce_core.repository.storage import KEYS
 from quiesce_core.repository.summary import read_statistics
 from quiesce_core.snapshot.history import select_cluster_snapshots

@@ -266,7 +266,7 @@ def run_snapshot_verification(
 
 def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, cluster_id: str) -> None:
     # Imported here, because the library takes time to load.
-    from quiesce_core.repository.versions import check_locks
+    from quiesce_core.repository.lock_check import check_locks
 
     manifest = repository.find_snapshot(snapshot_id, cluster_id)
     with output.show_progress("Verify locks", unit="objects") as bar:

@@ -15,7 +15,6 @@ import contextlib
 import os
 import secrets
 import signal
-import sys
 from pathlib import Path
 
 import click
@@ -36,6 +35,7 @@ from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_core.base.paths import parse_named_repositories
+from quiesce_core.daemon.child_process import QUIESCE_COMMAND
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.formatting import get_os_user_name
@@ -373,17 +373,22 @@ def build_daemon_commands(
         metrics = ["--metrics", build_metrics_address(layout, metrics_port, port_offset)] if metrics_port else []
         return [*metrics, *(["--certificates", str(certificates / name)] if certificates else ["--insecure"])]
 
-    quiesce = [sys.executable, "-m", "quiesce_tools"]
     members = ",".join(f"{node_id}={address}" for node_id, address in layout.members.items())
     children = {}
     for node_id, address in layout.members.items():
         name = f"node-{node_id}"
         node_arguments = ["--node-id", str(node_id), "--data", str(directory / name), "--listen", address]
         cluster_arguments = ["--members", members, "--cluster-id", layout.cluster_name]
-        children[name] = [*quiesce, "node", *node_arguments, *cluster_arguments, *build_shared_arguments(name, node_id)]
+        children[name] = [
+            *QUIESCE_COMMAND,
+            "node",
+            *node_arguments,
+            *cluster_arguments,
+            *build_shared_arguments(name, node_id),
+        ]
     cluster_addresses = ",".join(layout.members.values())
     children[COORDINATOR] = [
-        *quiesce,
+        *QUIESCE_COMMAND,
         "coordinator",
         *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
         *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),

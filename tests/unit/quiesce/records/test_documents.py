@@ -38,9 +38,9 @@ from quiesce.records import (
     encode_key,
     update,
 )
-from quiesce.records.body import validate_and_read_class
 from quiesce.v1 import record_pb2
 from quiesce_core._native import doubtful_bodies, stored_records
+from quiesce_core.schema.bodies import validate_and_read_class
 from tests.unit.nodes.state.hostile_commands import BODIES
 from tests.unit.quiesce.records.strategies import documents, text, typed
 

@@ -17,7 +17,6 @@ from nodes.offline.check import measure_extent
 from nodes.state.writes import RESERVED_KEYS_LEVEL
 from quiesce.errors import InvalidDocument, MalformedExport
 from quiesce.records import RID, Record, decode_document
-from quiesce.records.body import MAX_NESTING
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
@@ -26,6 +25,7 @@ from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database, import_plan, importer
 from quiesce_core.orientdb.inspection import inspect_export
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
+from quiesce_core.schema.bodies import MAX_NESTING
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
 from tests.sampling import examples

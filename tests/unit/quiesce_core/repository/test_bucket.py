@@ -15,9 +15,9 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, bucket, open_repository, storage, verify_snapshot
 from quiesce_core.repository.check import check_repository
+from quiesce_core.repository.format_file import open_store
 from quiesce_core.repository.garbage import WriterLease, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.repository import open_store
 from tests.s3_proxy import Fault, Proxy, running_proxy
 from tests.s3_server import S3Server
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot

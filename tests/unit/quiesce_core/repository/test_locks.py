@@ -23,9 +23,10 @@ from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.repository import publish_snapshot
-from quiesce_core.repository.versions import BucketVersions, check_locks, compute_lock_end_ms
+from quiesce_core.repository.repository import compute_lock_end_ms, publish_snapshot
+from quiesce_core.repository.versions import BucketVersions
 from quiesce_core.snapshot import Manifest
 from quiesce_tools.cli.main import run
 from tests.s3_server import LOCKED_BUCKET, S3Server

@@ -15,8 +15,8 @@ from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository
+from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.versions import check_locks
 from quiesce_tools.cli.main import run
 from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
