@@ -20,7 +20,7 @@ from tests.mutants.mutant import DoesNotApply, Mutant
 from tests.paths import ROOT
 
 _ROOT = ROOT
-# What the tests read. The compiled Rust part is in `quiesce`.
+# What the tests read. The compiled Rust part is in `quiesce_core`.
 _COPIED = (
     "coordinator",
     "demo",
@@ -31,6 +31,8 @@ _COPIED = (
     "proto",
     "pyproject.toml",
     "quiesce",
+    "quiesce_core",
+    "quiesce_tools",
     "README.md",
     "scripts",
     "tests",

@@ -420,7 +420,7 @@ files.move(directory, new_directory)
             "self.store.commit(self.pending.drain_to_batch(), state)": """
 del self.pending.families[META][keys.APPLIED]
 self.store.commit(self.pending.drain_to_batch(), state)
-put(META, keys.APPLIED, keys.APPLIED_VALUE.pack(*state.applied, commands_done))
+self.pending.families[META][keys.APPLIED] = keys.APPLIED_VALUE.pack(*state.applied, commands_done)
 self.store.commit(self.pending.drain_to_batch(), state)
 """
         },
