@@ -90,10 +90,9 @@ lint: $(BUILT) ## Check style, types, generated files, structure and the Rust pa
 	@$(BIN)/ruff format --check .
 	$(call say,mypy)
 	@$(BIN)/mypy
-	$(call say,generated files: quiesce/v1$(,) docs/errors.md and docs/rights.md)
+	$(call say,generated files: quiesce/v1$(,) errors$(,) rights and limits in docs)
 	@$(BIN)/python scripts/generate_proto.py --check
-	@$(BIN)/python scripts/generate_errors.py --check
-	@$(BIN)/python scripts/generate_rights.py --check
+	@$(BIN)/python scripts/generate_docs.py --check
 	$(call say,proto)
 	@cd proto && ../$(BIN)/buf lint
 	$(call say,structure: import direction)
@@ -103,10 +102,9 @@ lint: $(BUILT) ## Check style, types, generated files, structure and the Rust pa
 	@cargo clippy --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
 
 .PHONY: proto
-proto: $(BUILT) ## Generate quiesce/v1, docs/errors.md and docs/rights.md
+proto: $(BUILT) ## Generate quiesce/v1, docs/errors.md, docs/rights.md and the values in docs/limits.md
 	@$(BIN)/python scripts/generate_proto.py
-	@$(BIN)/python scripts/generate_errors.py
-	@$(BIN)/python scripts/generate_rights.py
+	@$(BIN)/python scripts/generate_docs.py
 
 .PHONY: lock
 lock: $(CREATED) ## Update requirements.lock and deploy/requirements.lock: the versions and hashes of all dependencies

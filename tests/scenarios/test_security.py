@@ -17,7 +17,7 @@ from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticat
 from quiesce.rpc import tls
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
 from quiesce_core.server.access import get_required_right
-from scripts.generate_rights import methods
+from scripts.generate_docs import list_methods
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -62,7 +62,7 @@ def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: 
         channel_to(cluster.members[cluster.leader()]) as leader,
     ):
         before = contents(client)
-        for method in methods():
+        for method in list_methods():
             # `quiesce web` offers the service Query. It passes the token on to the nodes.
             if get_required_right(method) == RIGHT_PUBLIC or ".Query/" in method:
                 continue

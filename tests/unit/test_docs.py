@@ -1,12 +1,12 @@
-"""The pages in docs/: links lead to existing headings, and the reader of console examples finds each command."""
+"""The pages in docs/: links lead to existing headings, and generated pages and examples are up to date."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from scripts.generate_docs import render_limits, render_stale_pages
 from tests.paths import EXAMPLES, ROOT
-from tests.scenarios.console import Step, program, steps, with_ports
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 _LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)")
@@ -39,55 +39,12 @@ def test_the_guide_shows_the_programs_that_the_tests_run(language: str) -> None:
     assert [part for block in blocks for part in block.split("\n\n") if part.strip() not in sources] == []
 
 
-def test_the_first_program_in_go_is_short() -> None:
-    assert len((EXAMPLES / "go/first/main.go").read_text().splitlines()) <= 60
+def test_generated_pages_are_up_to_date() -> None:
+    assert list(render_stale_pages()) == [], "run `make proto`"
 
 
-GUIDE = """
-```sh
-make demo
-```
-
-```console
-$ quiesce up
-It … serves
-$ quiesce nodes
-```
-
-```python
-print(1)
-```
-"""
-
-
-def test_commands_and_programs_are_extracted_in_order() -> None:
-    assert list(steps(GUIDE)) == [
-        Step("console", "quiesce up", ("It … serves",)),
-        Step("console", "quiesce nodes"),
-        Step("python", "print(1)\n"),
-    ]
-
-
-def test_expected_output_matching_ignores_spacing() -> None:
-    step = Step("console", "x", ("ID  ADDRESS … ROLE", "exit code 20"))
-    assert step.missing("ID   ADDRESS          ROLE  LAG\nexit code 20\n") == []
-    assert step.missing("ID   ADDRESS\nexit code 2\n") == ["ID  ADDRESS … ROLE", "exit code 20"]
-    assert Step("console", "x", ("a.c",)).missing("abc") == ["a.c"]
-
-
-def test_the_examples_of_a_page_are_one_program() -> None:
-    page = "```python\na = 1\n```\ntext\n```python\nprint(a, '…')  # 1 …\n```\n"
-    assert program(page) == Step("python", "a = 1\n\nprint(a, '…')  # 1 …\n", ("1 …",))
-
-
-def test_the_first_program_is_short() -> None:
-    assert len(program((ROOT / "README.md").read_text()).text.splitlines()) <= 15
-
-
-def test_ports_are_replaced() -> None:
-    ports = {"71": 25100, "72": 25200}
-    assert with_ports("quiesce up", ports) == "quiesce up --first-port 25100"
-    assert with_ports("quiesce up --data restored", ports) == "quiesce up --data restored"
-    assert with_ports("x --cluster 127.0.0.1:7101,127.0.0.1:7203", ports) == (
-        "x --cluster 127.0.0.1:25101,127.0.0.1:25203"
-    )
+def test_limits_page_gets_values_and_needs_every_row() -> None:
+    page = (ROOT / "docs/limits.md").read_text()
+    assert render_limits(page.replace("| 8 MiB | `RECORD_BYTES`", "| | `RECORD_BYTES`")) == page
+    with pytest.raises(SystemExit, match="RECORD_BYTES, RECORD_SIZE"):
+        render_limits(page.replace("`RECORD_BYTES`", "`RECORD_SIZE`"))

@@ -2,7 +2,6 @@
 
 import re
 import string
-from pathlib import Path
 
 import pytest
 
@@ -80,11 +79,6 @@ def test_only_unapplied_errors_are_retryable() -> None:
     retryable = {error.__name__ for error in list_error_classes() if error.retryable}
     assert Unavailable.__name__ in retryable
     assert not retryable & {"DeadlineExceeded", "OutcomeUnknown", "StaleVersion", "LeaseLost", "QuiesceError"}
-
-
-def test_every_error_is_documented(project_root: Path) -> None:
-    table = (project_root / "docs" / "errors.md").read_text()
-    assert [error.__name__ for error in list_error_classes() if f"| `{error.__name__}` |" not in table] == []
 
 
 def test_only_node_scoped_errors_stop_node() -> None:

@@ -46,11 +46,11 @@ from quiesce_core.server.access import (
     get_required_right,
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from scripts.generate_rights import methods
+from scripts.generate_docs import list_methods
 from tests.waiting import until
 
 
-@pytest.mark.parametrize("method", methods())
+@pytest.mark.parametrize("method", list_methods())
 def test_every_method_states_its_right(method: str) -> None:
     assert get_required_right(method) != RIGHT_UNSPECIFIED
 

@@ -1,35 +1,11 @@
-"""docs/limits.md says what quiesce/limits.py sets."""
+"""The limits of quiesce/limits.py fit together."""
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from quiesce import limits
-
-NAMES = [name for name, value in vars(limits).items() if isinstance(value, int) and name != "MEBIBYTE"]
-
-
-def format_limit(name: str, value: int) -> str:
-    if ("BYTES" not in name and "MEMORY" not in name) or value < 10_000:
-        return f"{value:,}"
-    return f"{value // limits.MEBIBYTE} MiB" if value % limits.MEBIBYTE == 0 else f"{value // 1024} KiB"
-
-
-@pytest.mark.parametrize("name", NAMES)
-def test_every_limit_is_documented_with_its_value(name: str, project_root: Path) -> None:
-    rows = [line for line in (project_root / "docs" / "limits.md").read_text().splitlines() if f"`{name}`" in line]
-    assert len(rows) == 1, f"docs/limits.md needs one row for {name}"
-    assert f"| {format_limit(name, getattr(limits, name))} |" in rows[0]
-
-
-def test_the_size_of_requests_is_documented_for_each_method_that_may_have_more(project_root: Path) -> None:
-    text = (project_root / "docs" / "limits.md").read_text()
-    for method, limit in limits.REQUEST_BYTES_BY_METHOD.items():
-        short = method.removeprefix("/quiesce.v1.")
-        size = format_limit("BYTES", limit)
-        assert any(f"`{short}`" in line and f"| {size} |" in line for line in text.splitlines()), method
 
 
 def test_request_memory_is_sum_of_other_limits() -> None:

@@ -1,0 +1,172 @@
+"""Writes docs/errors.md, docs/rights.md, and the values in docs/limits.md. With --check, only compares them."""
+
+import importlib
+import pkgutil
+import re
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+import quiesce.rpc  # noqa: E402 - first, because it and `access` import each other
+import quiesce.v1  # noqa: E402
+from quiesce import limits  # noqa: E402
+from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes  # noqa: E402
+from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, Right, Role  # noqa: E402
+from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
+
+DOCS = ROOT / "docs"
+
+ERRORS_PAGE = """\
+<!-- Written by `make proto` from quiesce/errors.py. Change it there. -->
+# Errors
+
+All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it
+prints reason, message, fields and exit code.
+
+* [Exit codes](#exit-codes): what a script can do next
+* [All errors by name](#errors-by-name)
+
+## Exit codes
+
+Use the exit code to decide what to do next, and the reason to recognise one error.
+
+| exit code | meaning |
+|---|---|
+{codes}
+| 130 | Ctrl-C was pressed, or the answer to a question was not yes. |
+| 141 | The program that read the output has ended. |
+
+## Errors by name
+
+* **Not applied**: certainly nothing of the request was applied, and nothing will be applied later. In Python, these
+  errors are subclasses of `NotApplied`. Other errors do not promise this.
+* **Retried**: the request changed nothing, and it may succeed on another node or later. The client library repeats such
+  a request until the deadline. Your own client may do the same.
+
+Over gRPC an error arrives with the status below and a `google.rpc.ErrorInfo`. Its `domain` is `quiesce`, its `reason`
+is in the table, and its `metadata` has the fields that the message shows in braces. `metadata` also has `retryable`,
+`true` or `false`, for clients that do not know the `reason`. The Python client raises the class of that name from
+`quiesce.errors`.
+
+| name | reason | exit code | gRPC status | not applied | retried | message |
+|---|---|---|---|---|---|---|
+{errors}
+"""
+
+RIGHTS_PAGE = """\
+<!-- Written by `make proto` from proto/ and quiesce_core/server/access.py. Change it there. -->
+# Roles and rights
+
+What each role may do, and the right that each method needs. `access.proto` describes the rights. To create users, see
+[Security](guide/security.md).
+
+Daemons present their certificates, and have all rights. Every user has the right `connect`. Methods with
+the right `public` need no token.
+
+## Rights of the roles
+
+| role | {rights} |
+|---|{lines}
+{roles}
+
+## Rights for the methods
+
+| method | right | roles |
+|---|---|---|
+{methods}
+"""
+
+# A row of docs/limits.md whose third cell names a constant. Its second cell is generated.
+LIMIT_ROW = re.compile(r"^(\|[^|\n]*\|)[^|\n]*(\| `([A-Z][A-Z0-9_]*)` \|)", re.MULTILINE)
+METHOD_LIMIT_TABLE = re.compile(r"^(\| method \| limit \|\n\|---\|---\|\n)(?:\|.*\n)*", re.MULTILINE)
+LIMITS = {name: value for name, value in vars(limits).items() if isinstance(value, int) and name != "MEBIBYTE"}
+# Smaller sizes are shown in bytes.
+MIN_SCALED_BYTES = 10_000
+
+
+def format_error_row(error: type[QuiesceError]) -> str:
+    message = error.template().replace(":duration}", "}").replace("|", "\\|")
+    flags = ("yes" if flag else "" for flag in (issubclass(error, NotApplied), error.retryable))
+    cells = (f"`{error.__name__}`", f"`{error.reason()}`", error.exit_code, error.status.name, *flags, message)
+    return "| " + " | ".join(map(str, cells)) + " |"
+
+
+def render_errors() -> str:
+    codes = "\n".join(f"| {code} | {code.meaning} |" for code in ExitCode)
+    return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_classes())))
+
+
+def list_methods() -> list[str]:
+    """Return the full names of all methods in proto/."""
+    methods = []
+    for module in pkgutil.iter_modules(quiesce.v1.__path__):
+        if module.name.endswith("_pb2"):
+            services = importlib.import_module(f"quiesce.v1.{module.name}").DESCRIPTOR.services_by_name.values()
+            methods += [f"/{service.full_name}/{method.name}" for service in services for method in service.methods]
+    return sorted(methods)
+
+
+def render_rights() -> str:
+    names = {role: Role.Name(role).removeprefix("ROLE_").lower() for role in ROLE_RIGHTS}
+    rights = [right for right in Right.values() if right > RIGHT_CONNECT]
+    role_rows = [
+        f"| {names[role]} | " + " | ".join("yes" if right in role_rights else "" for right in rights) + " |"
+        for role, role_rights in ROLE_RIGHTS.items()
+    ]
+    method_rows = []
+    for method in list_methods():
+        required_right = get_required_right(method)
+        roles = ", ".join(names[role] for role, role_rights in ROLE_RIGHTS.items() if required_right in role_rights)
+        callers = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(required_right, roles or "daemons only")
+        method_rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {format_right(required_right)} | {callers} |")
+    return RIGHTS_PAGE.format(
+        rights=" | ".join(map(format_right, rights)),
+        lines="---|" * len(rights),
+        roles="\n".join(role_rows),
+        methods="\n".join(method_rows),
+    )
+
+
+def format_limit(name: str, value: int) -> str:
+    if ("BYTES" not in name and "MEMORY" not in name) or value < MIN_SCALED_BYTES:
+        return f"{value:,}"
+    return f"{value // limits.MEBIBYTE} MiB" if value % limits.MEBIBYTE == 0 else f"{value // 1024} KiB"
+
+
+def render_limits(page: str) -> str:
+    """Return the page with the values of quiesce/limits.py. Exit unless each constant has exactly one row."""
+    names = [row[3] for row in LIMIT_ROW.finditer(page)]
+    if wrong_names := sorted(name for name in {*LIMITS, *names} if names.count(name) != (name in LIMITS)):
+        sys.exit(
+            "docs/limits.md needs one row `| what | | `NAME` | above it |` for each number in quiesce/limits.py, "
+            f"and no others. Add or remove: {', '.join(wrong_names)}"
+        )
+    page = LIMIT_ROW.sub(lambda row: f"{row[1]} {format_limit(row[3], LIMITS[row[3]])} {row[2]}", page)
+    method_rows = "".join(
+        f"| `{method.removeprefix('/quiesce.v1.')}` | {format_limit('BYTES', limit)} |\n"
+        for method, limit in limits.REQUEST_BYTES_BY_METHOD.items()
+    )
+    return METHOD_LIMIT_TABLE.sub(lambda table: table[1] + method_rows, page)
+
+
+def render_stale_pages() -> dict[Path, str]:
+    """Return the new text of each page that is not up to date."""
+    pages = {
+        DOCS / "errors.md": render_errors(),
+        DOCS / "rights.md": render_rights(),
+        DOCS / "limits.md": render_limits((DOCS / "limits.md").read_text()),
+    }
+    return {path: text for path, text in pages.items() if not path.exists() or path.read_text() != text}
+
+
+def main() -> None:
+    for path, text in render_stale_pages().items():
+        if sys.argv[1:] == ["--check"]:
+            sys.exit(f"{path.relative_to(ROOT)} is stale; run `make proto`")
+        path.write_text(text)
+
+
+if __name__ == "__main__":
+    main()
