@@ -6,7 +6,8 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 # rustup installs here, and a shell opened before that does not have it on its PATH.
-export PATH := $(HOME)/.cargo/bin:$(PATH)
+# Debian has haproxy in /usr/sbin, which is not on the PATH of users.
+export PATH := $(HOME)/.cargo/bin:$(PATH):/usr/sbin
 # raft-rs compiles its messages with protoc, which comes as a wheel.
 export PROTOC := $(CURDIR)/.venv/bin/protoc
 # Without compiled modules each process takes twice as long to start, and tests start hundreds.
@@ -18,6 +19,7 @@ CREATED := .venv/.created
 BUILT := .venv/.built
 RUST := native/Cargo.toml $(wildcard native/Cargo.lock) $(shell find native/src -name '*.rs')
 CARGO_MANIFEST := --manifest-path native/Cargo.toml
+REPORTS := build/test-reports
 say = @printf '\n==> %s\n' '$(1)'
 
 .PHONY: help
@@ -30,22 +32,27 @@ demo: $(BUILT) ## Start a cluster, load it, back it up under load, restore it, c
 
 # Tests wait half of their time, scenarios even longer. So more of them run than there are processors.
 .PHONY: test
-test: $(BUILT) ## Run the unit tests, then the scenario tests with real processes
+test: tools ## Run the unit tests, then the scenario tests with real processes
 	$(call say,unit tests)
-	@$(BIN)/python -m pytest tests/unit -m "not long" -n 3 --dist loadgroup
+	@$(BIN)/python -m pytest tests/unit -m "not long" -n 3 --dist loadgroup --junitxml=$(REPORTS)/unit.xml
 	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
-	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10
+	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
+	@$(BIN)/python -m tests.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
+
+.PHONY: tools
+tools: $(BUILT) ## Install the programs that tests need, such as MinIO and Helm, in build/tools
+	@$(BIN)/python scripts/install_tools.py test
 
 .PHONY: guides
-guides: $(BUILT) ## Do what each guide says, and install the wheel, as a new user would
+guides: tools ## Do what each guide says, and install the wheel, as a new user would
 	@$(BIN)/python -m pytest tests/scenarios -m guide -n 3 --dist loadgroup
 
 .PHONY: long
-long: $(BUILT) ## Run the tests that take too long for `make test`
+long: tools ## Run the tests that take too long for `make test`
 	@$(BIN)/python -m pytest tests/unit tests/scenarios -m long -n 2 --dist loadgroup
 
 .PHONY: exhaustive
-exhaustive: $(BUILT) ## Run the unit tests with all their cases, where `make test` runs a sample
+exhaustive: tools ## Run the unit tests with all their cases, where `make test` runs a sample
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/unit -n 2 --dist loadgroup
 
 SEEDS ?= 200
@@ -54,7 +61,7 @@ simulate: $(BUILT) ## Run SEEDS fresh seeds (200) of whole clusters under simula
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS)
 
 .PHONY: mutants
-mutants: $(BUILT) ## Plant each deliberate bug of tests/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
+mutants: tools ## Plant each deliberate bug of tests/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
 	@$(BIN)/python -m tests.mutants $(if $(SAMPLE),--sample $(SAMPLE)) $(MUTANTS)
 
 # How long the nemesis is at it, at least.

@@ -1,4 +1,4 @@
-"""What all tests share: where the project is, and the folder of facts and real exports beside it."""
+"""What all tests share: where the project is, its settings, and the markers of the tests."""
 
 import os
 import signal
@@ -9,6 +9,7 @@ import pytest
 import structlog
 from hypothesis import settings
 
+from tests.graph_export import write_graph_export
 from tests.paths import ROOT
 
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
@@ -33,12 +34,9 @@ def project_root() -> Path:
 
 
 @pytest.fixture(scope="session")
-def shared() -> Path:
-    """The folder `../shared`; a test that needs it is skipped where it is absent."""
-    folder = ROOT.parent / "shared"
-    if not folder.is_dir():
-        pytest.skip(f"no folder {folder}: real export files are not here")
-    return folder
+def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An export with 500 vertices and 10,000 edges."""
+    return write_graph_export(tmp_path_factory.mktemp("exports") / "graph.json.gz")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

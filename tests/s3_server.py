@@ -1,4 +1,4 @@
-"""A real S3 server for tests: MinIO. Tests that need it are skipped if the program `minio` is not installed."""
+"""A real S3 server for tests: MinIO. `make tools` installs it."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ import pytest
 from tests.interop.engine import OrientDbEngine
 from tests.interop.jars import EngineUnavailable
 from tests.interop.round_trip import RoundTripRunner
+from tests.paths import skip_for_missing_tool
 from tests.scenarios.cluster import Cluster
 
 
@@ -17,7 +18,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OrientDbEngine]
     try:
         running = OrientDbEngine(tmp_path_factory.mktemp("orientdb"))
     except EngineUnavailable as error:
-        pytest.skip(str(error))
+        skip_for_missing_tool(str(error))
     with running:
         yield running
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.paths import ROOT
+from tests.paths import ROOT, skip_for_missing_tool
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
 
@@ -38,7 +38,7 @@ class ExampleProject:
 
     def __init__(self, directory: Path, language: str, tool: str) -> None:
         if shutil.which(tool) is None:
-            pytest.skip(f"{tool} not found: it builds the programs in {language}")
+            skip_for_missing_tool(f"{tool} not found: it builds the programs in {language}")
         self.directory = directory / "examples" / language
         generated = shutil.ignore_patterns("quiesce", "target")
         shutil.copytree(ROOT / "examples" / language, self.directory, ignore=generated)
@@ -49,7 +49,7 @@ class ExampleProject:
         """Fetch what the programs depend on. Without a network, the test is skipped."""
         ended = self._run(command)
         if ended.returncode:
-            pytest.skip(f"`{' '.join(command)}` failed: {(ended.stdout + ended.stderr)[-500:]}")
+            skip_for_missing_tool(f"`{' '.join(command)}` failed: {(ended.stdout + ended.stderr)[-500:]}")
 
     def build(self, *command: str) -> None:
         """Run a command that must succeed."""

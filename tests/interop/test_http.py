@@ -17,7 +17,7 @@ import pytest
 from quiesce.v1 import access_pb2
 from tests.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 from tests.interop.jars import EngineUnavailable, fetch_jars
-from tests.paths import ROOT
+from tests.paths import ROOT, skip_for_missing_tool
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
 
@@ -125,7 +125,7 @@ def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     try:
         found = fetch_jars()
     except EngineUnavailable as error:
-        pytest.skip(str(error))
+        skip_for_missing_tool(str(error))
     (port,) = free_ports(1)
     configuration = directory / "server.xml"
     configuration.write_text(_CONFIGURATION.format(port=port, databases=directory / "databases"))

@@ -15,7 +15,6 @@ from tests.scenarios.people import DATABASE, make_database
 
 # These files take longest, so they start first. Otherwise one of them would run alone at the end.
 FIRST = (
-    "test_policies.py",
     "test_retention.py",
     "test_backup_crashes.py",
     "test_drills.py",

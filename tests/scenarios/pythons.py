@@ -8,8 +8,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-import pytest
-
+from scripts.install_tools import install_from_conda_forge
 from tests.paths import ROOT
 
 _INSTALL_S = 600
@@ -25,12 +24,8 @@ def python_with_quiesce(version: str) -> str:
     # It is written last, so an interrupted installation starts again.
     installed = prefix / "requirements.lock"
     if not installed.exists() or installed.read_text() != requirements.read_text():
-        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
-        if conda is None:
-            pytest.skip(f"micromamba, mamba or conda is needed to install Python {version}")
         shutil.rmtree(prefix, ignore_errors=True)
-        channel = ("--override-channels", "--channel", "conda-forge")
-        _run(conda, "create", "--yes", "--quiet", "--prefix", prefix, *channel, f"python={version}", "pip")
+        install_from_conda_forge([f"python {version}.*", "pip"], prefix)
         _run(python, "-m", "pip", "install", "--quiet", "--require-hashes", "--requirement", requirements)
         shutil.copy(requirements, installed)
     packages = prefix / "lib" / f"python{version}" / "site-packages"

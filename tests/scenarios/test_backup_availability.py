@@ -9,7 +9,6 @@ import gzip
 import itertools
 import json
 import secrets
-import shutil
 import socket
 import subprocess
 import sys
@@ -36,7 +35,7 @@ from quiesce.v1.database_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce.v1.record_pb2_grpc import RecordsStub
-from tests.paths import ROOT
+from tests.paths import ROOT, program
 from tests.scenarios.backup import Backup
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
@@ -133,9 +132,7 @@ class HAProxy:
 @pytest.fixture(scope="module")
 def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
     """HAProxy with the configuration in deploy/. Only the ports differ."""
-    program = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
-    if program is None:
-        pytest.skip("haproxy is not installed")
+    executable = program("haproxy", "Debian's package haproxy")
     port, statistics_port = free_ports(2)
     config = (ROOT / "deploy/haproxy/haproxy.cfg").read_text().replace(":7110", f"127.0.0.1:{port}")
     for node, address in cluster.members.items():
@@ -143,7 +140,7 @@ def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
         config = config.replace(f"127.0.0.1:710{node} port 720{node}", f"{address} port {metrics_port}")
     path = cluster.directory / "haproxy.cfg"
     path.write_text(f"{config}global\n    stats socket 127.0.0.1:{statistics_port}\n")
-    with subprocess.Popen([program, "-db", "-q", "-f", path]) as process:
+    with subprocess.Popen([executable, "-db", "-q", "-f", path]) as process:
         try:
             running = HAProxy(f"127.0.0.1:{port}", statistics_port)
             running.wait_until_up(set(cluster.members))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pty
 import select
-import shutil
 import subprocess
 import sys
 import termios
@@ -16,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import PolicyExists
+from tests.paths import program
 from tests.scenarios.cli import quiesce, user_environment
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -95,8 +95,7 @@ class Shell:
 
 @pytest.fixture(params=SHELLS)
 def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shell]:
-    if shutil.which(request.param) is None:
-        pytest.skip(f"{request.param} is not installed")
+    program(request.param, f"the package {request.param}")
     running = Shell(request.param, tmp_path)
     yield running
     running.close()
@@ -118,11 +117,10 @@ def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) ->
     shell.completed("quiesce context use m", "ine ")
 
 
-@pytest.mark.skipif(shutil.which("fish") is None, reason="fish is not installed")
 def test_fish_shows_names_and_whole_descriptions(cluster: Cluster, tmp_path: Path) -> None:
     def completions(line: str) -> list[str]:
         script = f"quiesce completion fish | source; complete -C '{line}'"
-        command = ["fish", "--no-config", "-c", script]
+        command = [program("fish", "conda-forge's package fish"), "--no-config", "-c", script]
         done = subprocess.run(command, env=environment(tmp_path), capture_output=True, text=True, check=True)
         assert done.stderr == ""
         return done.stdout.splitlines()

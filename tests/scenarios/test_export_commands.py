@@ -13,7 +13,7 @@ import pytest
 
 from quiesce.errors import FileUnusable, InvalidOption, UnknownClass
 from quiesce_core.orientdb import survey_export
-from tests.paths import ROOT
+from tests.paths import EXAMPLES, ROOT
 from tests.scenarios.cli import quiesce, user_environment
 from tests.scenarios.cluster import Cluster
 
@@ -22,8 +22,8 @@ WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, shared: Path) -> Iterator[Cluster]:
-    template = shared / "orientdb-exports" / "templates" / "orient-3.2-template.json"
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    template = EXAMPLES / "orient-3.2-template.json"
     with Cluster(tmp_path_factory.mktemp("cluster"), size=1) as running:
         airports = ("--include-class=Airport", "--include-class=Country")
         for name, file, options in (("petshop", template, ()), ("world", WORLD, airports)):

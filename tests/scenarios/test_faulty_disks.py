@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from quiesce import Client, create
 from quiesce.errors import DamagedStore, DiskFailed, ExitCode, OutOfService
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import record_pb2, record_pb2_grpc
+from tests.paths import program
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
@@ -25,9 +25,7 @@ pytestmark = [pytest.mark.scenario, pytest.mark.timeout(240)]
 @pytest.fixture(scope="session")
 def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A library that makes system calls fail. It is compiled here."""
-    compiler = shutil.which("cc") or shutil.which("gcc")
-    if compiler is None:
-        pytest.skip("there is no C compiler, which makes the calls to the disk fail")
+    compiler = program("cc", "a C compiler")
     library = tmp_path_factory.mktemp("shim") / "faults.so"
     source = Path(__file__).with_name("faults.c")
     subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"], check=True)

@@ -68,6 +68,7 @@ def disk(cluster: Cluster, node: int, client: Client) -> node_pb2.DiskSpace:
     return status.disk if status is not None else node_pb2.DiskSpace()
 
 
+@pytest.mark.long
 def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, people: Client) -> None:
     with cluster.client(timeout_s=2) as asking:
         write_people(people, 100)

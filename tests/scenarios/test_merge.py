@@ -33,9 +33,9 @@ def documents(client: Client) -> dict[RID, Document]:
     return {rid: decode_document(body) for rid, (_, body) in contents(client).items()}
 
 
-def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, shared: Path) -> None:
-    """Edges are compared by the names at both ends. OrientDB's own import changes 7,606 of them."""
-    path = shared / "orientdb-exports" / "arcadedb-small-3.1.13.json.gz"
+def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph_export: Path) -> None:
+    """Edges are compared by the names at both ends. OrientDB's own import changes most of them."""
+    path = graph_export
     with cluster.client() as client:
         client.create_database(DATABASE)
         # Ids of the file that the database has, too.

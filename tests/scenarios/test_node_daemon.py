@@ -222,6 +222,7 @@ async def test_unrenewed_lease_expires_without_writes(nodes):
     assert time.monotonic() - began > 1.5
 
 
+@pytest.mark.long
 async def test_long_scan_is_aborted_and_does_not_block_drain(nodes):
     await database(nodes, "long")
     leader_id = await leader_of(nodes)

@@ -80,11 +80,10 @@ def test_links_of_every_kind(cluster: Cluster) -> None:
     assert_same_ends(cluster, EXAMPLES / "link-swap-all-kinds.json", at_least=13)
 
 
-def test_ten_thousand_edges(cluster: Cluster, shared: Path) -> None:
-    path = shared / "orientdb-exports" / "arcadedb-small-3.1.13.json.gz"
-    records = of_file(path)
+def test_ten_thousand_edges(cluster: Cluster, graph_export: Path) -> None:
+    records = of_file(graph_export)
     vertices = [name(records, rid) for rid, one in records.items() if one["@class"] == "Person"]
     # Else two ends could be another, and their names the same.
     assert len(vertices) == len(set(vertices)) == 500
     # Each edge has two ends and is in the bags of two vertices.
-    assert_same_ends(cluster, path, at_least=40_000)
+    assert_same_ends(cluster, graph_export, at_least=40_000)

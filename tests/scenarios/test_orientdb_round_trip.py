@@ -19,7 +19,7 @@ from quiesce.errors import (
 )
 from quiesce_core.orientdb import compare_exports
 from tests.comparison import compare_with_database
-from tests.paths import ROOT
+from tests.paths import ROOT, SMALL_EXPORTS
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon
@@ -74,9 +74,8 @@ def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path
     assert texts[0] == texts[1]
 
 
-def test_every_export_version_is_imported(cluster: Cluster, shared: Path, tmp_path: Path) -> None:
-    folder = shared / "orientdb-exports"
-    for path in sorted([*folder.glob("[!w]*.json*"), *folder.glob("*/*.json*")]):
+def test_every_export_version_is_imported(cluster: Cluster, tmp_path: Path) -> None:
+    for path in SMALL_EXPORTS:
         done(cluster, "import", str(path), "--database", "any")
         assert asyncio.run(differences(cluster, path, "any")) == [], path.name
         out = tmp_path / f"{path.name}.out.gz"

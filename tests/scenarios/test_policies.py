@@ -90,6 +90,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_scheduler_starts_runs_missed_during_coordinator_downtime(cluster: Cluster) -> None:
     assert policies(cluster, "create", "often", "--every", "1m", "--retry-pause", "1s").code == 0
     try:

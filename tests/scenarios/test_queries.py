@@ -208,6 +208,7 @@ def test_node_crash_fails_only_queries_that_returned_rows(cluster: Cluster) -> N
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
     options = {"scan-stall": "4s", "max-scans": "1"}
     with Cluster(tmp_path, size=1, node_options=options) as small, small.client(timeout_s=60) as client:

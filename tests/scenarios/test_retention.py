@@ -161,6 +161,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
         assert len(contents(client)) == repository.read_manifest(made).totals.records
 
 
+@pytest.mark.long
 def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", "0 3 * * *")
     for number in range(5):

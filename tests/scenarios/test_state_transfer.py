@@ -44,6 +44,7 @@ def there(cluster: Cluster, node: int) -> int:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
     options = {"checkpoint-rate": str(RATE), "log-format": "json"}
     with Cluster(tmp_path, spare=1, node_options=options) as cluster, cluster.client(timeout_s=30) as client:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.server
 import re
-import shutil
 import subprocess
 import threading
 import time
@@ -15,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from quiesce.v1 import access_pb2
-from tests.paths import ROOT
+from tests.paths import ROOT, program, skip_for_missing_tool
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
 
@@ -33,29 +32,27 @@ NEWS = re.compile(r"https://orientdb\.com/studio-news")
 
 
 @pytest.fixture(scope="module")
-def studio(tmp_path_factory: pytest.TempPathFactory) -> Path | None:
-    """The archive of Studio, fetched with the command of the guide. None: this machine cannot fetch it."""
+def studio(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The archive of Studio, fetched with the command of the guide."""
     command = re.search(r"^mvn .*$", GUIDE.read_text(), re.MULTILINE)
     assert command is not None
-    if shutil.which("mvn") is None:
-        return None
+    program("mvn", "Maven")
     directory = tmp_path_factory.mktemp("studio")
     done = subprocess.run(
         command[0].split(), cwd=directory, timeout=FETCH_S, capture_output=True, text=True, check=False
     )
     found = list(directory.glob("orientdb-studio-*.zip"))
     if not found:
-        print(f"Maven cannot fetch OrientDB Studio: {done.stdout[-500:]}")
-    return found[0] if found else None
+        skip_for_missing_tool(f"Maven cannot fetch OrientDB Studio: {done.stdout[-500:]}")
+    return found[0]
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    playwright = pytest.importorskip("playwright.sync_api")
-    chromium = shutil.which("chromium")
-    if chromium is None:
-        pytest.skip("chromium not found")
-    with playwright.sync_playwright() as running:
+    from playwright.sync_api import sync_playwright
+
+    chromium = program("chromium", "Debian's package chromium")
+    with sync_playwright() as running:
         # Without its sandbox, because containers often do not allow one.
         options = ["--no-sandbox", "--disable-background-networking"]
         browser = running.chromium.launch(executable_path=chromium, args=options)
@@ -64,11 +61,8 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def address(studio: Path | None, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of `quiesce web`, with Studio if there is one.
-
-    The database `shop` has two persons who know each other.
-    """
+def shop(cluster: Cluster) -> Cluster:
+    """The cluster with the database `shop`, which has two persons who know each other."""
     with cluster.client() as client:
         client.users.create("ada", password=PASSWORD, roles=[access_pb2.ROLE_DEVELOPER, access_pb2.ROLE_MONITOR])
         client.create_database("shop")
@@ -80,10 +74,15 @@ def address(studio: Path | None, cluster: Cluster, tmp_path_factory: pytest.Temp
             "CREATE EDGE Knows FROM (SELECT FROM Person WHERE name = 'Ada') TO (SELECT FROM Person WHERE name = 'Bob')",
         ):
             client.command("shop", statement)
+    return cluster
+
+
+def serve_web(cluster: Cluster, directory: Path, *options: str) -> Iterator[str]:
+    """Run `quiesce web`, and yield its address."""
     listen = f"127.0.0.1:{free_ports(1)[0]}"
-    log = tmp_path_factory.mktemp("web") / "web.log"
+    log = directory / "web.log"
     addresses = ["--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address]
-    web = Daemon(["web", "--listen", listen, *addresses, *(["--studio", str(studio)] if studio else [])], log)
+    web = Daemon(["web", "--listen", listen, *addresses, *options], log)
     web.start()
     until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")
     yield f"http://{listen}"
@@ -91,19 +90,27 @@ def address(studio: Path | None, cluster: Cluster, tmp_path_factory: pytest.Temp
 
 
 @pytest.fixture(scope="module")
-def page(browser: Browser, address: str, studio: Path | None) -> Iterator[Page]:
+def address(shop: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    yield from serve_web(shop, tmp_path_factory.mktemp("web"))
+
+
+@pytest.fixture(scope="module")
+def studio_address(studio: Path, shop: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    yield from serve_web(shop, tmp_path_factory.mktemp("web"), "--studio", str(studio))
+
+
+@pytest.fixture(scope="module")
+def page(browser: Browser, studio_address: str) -> Iterator[Page]:
     """Studio after the log-in. The page is shared, because it takes long to load.
 
     Requests to other hosts fail the last test.
     """
-    if studio is None:
-        pytest.skip("the archive of OrientDB Studio comes from Maven Central, and cannot be fetched here")
     page = browser.new_page(viewport={"width": 1400, "height": 900})
     page.set_default_timeout(PAGE_MS)
     foreign: list[str] = []
-    page.on("request", lambda request: foreign.append(request.url) if not request.url.startswith(address) else None)
+    page.on("request", lambda request: None if request.url.startswith(studio_address) else foreign.append(request.url))
     page.route(NEWS, lambda route: route.fulfill(body=""))
-    page.goto(f"{address}/studio/")
+    page.goto(f"{studio_address}/studio/")
     page.locator("[ng-model=database]").select_option(label="shop")
     page.locator("[ng-model=username]").fill("ada")
     page.locator("[ng-model=password]").fill(PASSWORD)
@@ -191,6 +198,7 @@ def query(page: Page, text: str) -> None:
     page.keyboard.press("Control+Enter")
 
 
+@pytest.mark.guide
 def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Cluster) -> None:
     query(page, "SELECT FROM Person ORDER BY name")
     page.get_by_role("link", name=re.compile(r"^#\d+:0$")).first.click()
@@ -211,14 +219,16 @@ def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Clus
         assert [row["n"] for row in client.query("shop", "SELECT out().size() AS n FROM Person ORDER BY n")] == [0, 1]
 
 
-def test_the_schema_is_shown(page: Page, address: str) -> None:
-    page.goto(f"{address}/studio/index.html#/database/shop/schema")
+@pytest.mark.guide
+def test_the_schema_is_shown(page: Page, studio_address: str) -> None:
+    page.goto(f"{studio_address}/studio/index.html#/database/shop/schema")
     page.get_by_role("cell", name="Person", exact=True).first.wait_for()
     page.get_by_role("cell", name="Knows", exact=True).first.wait_for()
 
 
-def test_the_graph_grows_by_the_neighbours_of_a_vertex(page: Page, address: str) -> None:
-    page.goto(f"{address}/studio/index.html#/database/shop/graph")
+@pytest.mark.guide
+def test_the_graph_grows_by_the_neighbours_of_a_vertex(page: Page, studio_address: str) -> None:
+    page.goto(f"{studio_address}/studio/index.html#/database/shop/graph")
     # Studio fails if a query is faster than its own start.
     page.locator(".graph-container svg").wait_for()
     query(page, "SELECT FROM Person WHERE name = 'Bob'")

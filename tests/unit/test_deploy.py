@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -65,14 +64,19 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 @pytest.mark.parametrize("daemon", ["node", "coordinator"])
 def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -> None:
     unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
     # It checks that the program exists, so the unit gets the path of this environment.
     there = tmp_path / f"quiesce-{daemon}.service"
     there.write_text(unit.replace("/opt/quiesce/bin/quiesce", f"{Path(sys.executable).parent}/quiesce"))
-    command = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", there]
+    command = [
+        program("systemd-analyze", "Debian's package systemd"),
+        "verify",
+        "--man=no",
+        "--recursive-errors=no",
+        there,
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     # It reports unknown settings as warnings, and still succeeds.
     assert (done.returncode, done.stderr + done.stdout) == (0, "")

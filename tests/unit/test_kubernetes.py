@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import kubernetes_validate
 import pytest
 from ruamel.yaml import YAML
 
@@ -65,9 +66,8 @@ def test_kustomize_creates_all_objects_that_pods_reference() -> None:
 
 
 def test_the_objects_follow_the_schemas_of_kubernetes() -> None:
-    validation = pytest.importorskip("kubernetes_validate", reason="needs kubernetes-validate, of PyPI")
     for one in kustomized().values():
-        validation.validate(one, validation.latest_version(), strict=True)
+        kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
 
 
 def test_the_helm_chart_makes_the_same_objects_as_kustomize() -> None:

@@ -249,6 +249,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quickly")
+@pytest.mark.long
 def test_resource_usage_stops_growing_with_ten_policies() -> None:
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         sights, policies, ended, tasks = runner.run(simulate_week(WeekCluster()))

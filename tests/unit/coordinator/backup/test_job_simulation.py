@@ -78,6 +78,7 @@ def _forget_stray(turn: Transition, epoch: int) -> None:
         (machine, "_is_replica_drained", lambda job: False),
     ],
 )
+@pytest.mark.long
 def test_a_planted_bug_is_found(where: object, name: str, bug: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(where, name, bug)
     with pytest.raises(AssertionError, match="seed"):

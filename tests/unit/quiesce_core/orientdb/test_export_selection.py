@@ -20,7 +20,7 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ENGINES
-from tests.paths import ROOT
+from tests.paths import EXAMPLES, ROOT
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory, add_sample_database
 
 CODEWORD = "correct horse"
@@ -186,9 +186,9 @@ async def test_security_option_adds_admin_to_database_without_users(cluster: Clu
     assert CODEWORD not in repr(ExportOptions(admin_password=CODEWORD))
 
 
-async def test_security_option_includes_or_excludes_existing_users(shared: Path, tmp_path: Path) -> None:
+async def test_security_option_includes_or_excludes_existing_users(tmp_path: Path) -> None:
     cluster = ClusterInMemory()
-    await import_database(cluster, shared / "orientdb-exports" / "templates" / "orient-3.2-template.json", "shop")
+    await import_database(cluster, EXAMPLES / "orient-3.2-template.json", "shop")
     everything, _ = await export_and_parse(cluster, tmp_path, "", "shop")
     assert await export_and_parse(cluster, tmp_path, "-includeSecurity=true", "shop") == (everything, _)
     without, _ = await export_and_parse(cluster, tmp_path, "-includeSecurity=false", "shop")

@@ -35,6 +35,7 @@ from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_e
 from quiesce_core.orientdb.reader import ByteSource
 from quiesce_tools.cli.commands.export import build_export_options
 from tests.comparison import compare_with_database
+from tests.paths import EXAMPLES, SMALL_EXPORTS
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
 
 DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -55,10 +56,9 @@ def list_file_names(folder: Path) -> list[str]:
     return sorted(one.name for one in folder.iterdir())
 
 
-async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, shared: Path, tmp_path: Path) -> None:
-    folder = shared / "orientdb-exports"
+async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, tmp_path: Path) -> None:
     # The large file goes through three real nodes in tests/scenarios.
-    for path in [*folder.glob("[!w]*.json*"), *folder.glob("*/*.json*")]:
+    for path in SMALL_EXPORTS:
         await import_database(cluster, path, "first")
         out = tmp_path / f"{path.name}.out.gz"
         report = await export_database(cluster, "first", out)
@@ -82,9 +82,9 @@ async def test_every_file_survives_the_round_trip(cluster: ClusterInMemory, shar
         await cluster.drop_database("second")
 
 
-async def test_template_survives_round_trip(cluster: ClusterInMemory, shared: Path, tmp_path: Path) -> None:
+async def test_template_survives_round_trip(cluster: ClusterInMemory, tmp_path: Path) -> None:
     """The file that OrientDB 3.2 is known to take whole is the model: but for `info`, ours equals it."""
-    path = shared / "orientdb-exports" / "templates" / "orient-3.2-template.json"
+    path = EXAMPLES / "orient-3.2-template.json"
     await import_database(cluster, path, "empty32")
     out = tmp_path / "out.json"
     await export_database(cluster, "empty32", out, gzip=False)

@@ -43,6 +43,7 @@ from quiesce_core.orientdb import (
     importer,
 )
 from tests.comparison import compare_with_database
+from tests.paths import EXAMPLES, SMALL_EXPORTS
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 
@@ -301,9 +302,9 @@ class RecordingProgress(ImportProgress):
         self.done.append((name, records))
 
 
-async def test_world_export_is_imported(cluster: ClusterInMemory, shared: Path) -> None:
+async def test_world_export_is_imported(cluster: ClusterInMemory) -> None:
     lines = RecordingProgress()
-    path = shared / "orientdb-exports" / "world-3.2.34.json.gz"
+    path = EXAMPLES / "world-3.2.34.json.gz"
     report = await import_database(cluster, path, "world", progress=lines)
     assert (report.records, report.engine_records, report.classes, report.indexes) == (79_505, 3, 18, 11)
     assert ("city", 17_003) in lines.done
@@ -337,18 +338,18 @@ async def test_world_export_is_imported(cluster: ClusterInMemory, shared: Path) 
     assert not await compare_with_database(path, cluster, "world")
 
 
-async def test_arcadedb_has_no_wrong_edge(cluster: ClusterInMemory, shared: Path) -> None:
-    """OrientDB's own importer moves 7,606 of these edges; names at both ends, as the file has them, decide."""
-    path = shared / "orientdb-exports" / "arcadedb-small-3.1.13.json.gz"
-    report = await import_database(cluster, path, "arcade")
+async def test_imported_graph_has_no_wrong_edge(cluster: ClusterInMemory, graph_export: Path) -> None:
+    """OrientDB's own importer moves most edges of such a graph; names at both ends, as the file has them, decide."""
+    path = graph_export
+    report = await import_database(cluster, path, "graph")
     assert (report.records, report.dangling) == (10_510, 0)
     assert report.clusters["friend"] + report.clusters["friend_1"] + report.clusters["friend_2"] == 10_000
 
-    text = gzip.decompress(path.read_bytes()).decode().replace(",,", ",")
+    text = gzip.decompress(path.read_bytes()).decode()
     in_file = {one["@rid"]: one for one in msgspec.json.decode(text)["records"]}
     stored = {
         f"#{one.cluster}:{one.position}": msgspec.json.decode(one.body)
-        for one in cluster.databases["arcade"].records.values()
+        for one in cluster.databases["graph"].records.values()
         if one.kind == RecordKind.RECORD_KIND_DOCUMENT
     }
     friends = {rid: one for rid, one in stored.items() if one.get("@class") == "Friend"}
@@ -364,9 +365,8 @@ async def test_arcadedb_has_no_wrong_edge(cluster: ClusterInMemory, shared: Path
     assert all(in_file[by_id[one["id"]]]["out"] == one["out"] for one in friends.values())
 
 
-async def test_every_sample_file_is_imported_completely(cluster: ClusterInMemory, shared: Path) -> None:
-    folder = shared / "orientdb-exports"
-    for path in [*folder.glob("o*.json*"), *folder.glob("*/*.json*")]:
+async def test_every_sample_file_is_imported_completely(cluster: ClusterInMemory) -> None:
+    for path in SMALL_EXPORTS:
         name = path.name.replace(".", "_")
         report = await import_database(cluster, path, name)
         assert not await compare_with_database(path, cluster, name)
@@ -374,9 +374,9 @@ async def test_every_sample_file_is_imported_completely(cluster: ClusterInMemory
         assert {one.name for one in database.indexes if not one.maintained} == set(report.unmaintained_indexes)
 
 
-async def test_links_of_every_kind_are_preserved(cluster: ClusterInMemory, shared: Path) -> None:
+async def test_links_of_every_kind_are_preserved(cluster: ClusterInMemory) -> None:
     """The three records with which OrientDB's importer shows that it moves links of every kind."""
-    path = shared / "orientdb-exports" / "templates" / "link-swap-all-kinds.json"
+    path = EXAMPLES / "link-swap-all-kinds.json"
     report = await import_database(cluster, path, "x")
     assert report.dangling == 0
     assert not await compare_with_database(path, cluster, "x")

@@ -26,7 +26,7 @@ from quiesce_core.orientdb.record_ids import RidMap, RidSet
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
 from tests.comparison import compare_with_database
-from tests.paths import ROOT
+from tests.paths import EXAMPLES, ROOT
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
 
@@ -83,16 +83,16 @@ def read_exported_documents(path: Path) -> dict[RID, Document]:
 @pytest.mark.parametrize(
     ("file", "field", "options"),
     [
-        *(("templates/link-swap-all-kinds.json", "name", options) for options in WAYS),
+        *(("link-swap-all-kinds.json", "name", options) for options in WAYS),
         # 30,000 links, once with the ids of the file, and once with others.
-        ("arcadedb-small-3.1.13.json.gz", "id", WAYS[0]),
-        ("arcadedb-small-3.1.13.json.gz", "id", WAYS[-1]),
+        ("graph", "id", WAYS[0]),
+        ("graph", "id", WAYS[-1]),
     ],
 )
 async def test_remapped_links_connect_the_same_records(
-    cluster: ClusterInMemory, shared: Path, options: ImportOptions, file: str, field: str
+    cluster: ClusterInMemory, graph_export: Path, options: ImportOptions, file: str, field: str
 ) -> None:
-    path = shared / "orientdb-exports" / file
+    path = graph_export if file == "graph" else EXAMPLES / file
     if options.merge:
         # All ids of the file are taken.
         taken = [RecordCluster(id=number, name=f"taken_{number}") for number in range(60)]

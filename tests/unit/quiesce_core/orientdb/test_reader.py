@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from quiesce.errors import FileUnusable, MalformedExport, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
-from tests.paths import EXAMPLES
+from tests.paths import EXAMPLES, SMALL_EXPORTS
 from tests.sampling import examples
 from tests.unit.quiesce_core.orientdb.reference_parser import assert_same_as_reference, read_sections_and_records
 
@@ -117,14 +117,13 @@ def test_generated_files_match_reference_parser(
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 64, 4096, 1 << 20])
-def test_chunk_size_does_not_change_result(shared: Path, chunk_bytes: int) -> None:
-    path = shared / "orientdb-exports" / "templates" / "orient-3.2-template.json"
+def test_chunk_size_does_not_change_result(chunk_bytes: int) -> None:
+    path = EXAMPLES / "orient-3.2-template.json"
     assert_same_as_reference(path, path.read_text(), chunk_bytes)
 
 
-def test_real_files_match_reference_parser(shared: Path) -> None:
-    folder = shared / "orientdb-exports"
-    for path in sorted([*folder.glob("[!w]*.json*"), *folder.glob("*/*.json*")]):
+def test_real_files_match_reference_parser() -> None:
+    for path in SMALL_EXPORTS:
         data = path.read_bytes()
         text = (gzip.decompress(data) if path.suffix == ".gz" else data).decode()
         assert_same_as_reference(path, text)
@@ -137,8 +136,8 @@ def test_types_of_a_field_without_a_name_are_not_lost(tmp_path: Path) -> None:
     assert_same_as_reference(path, text)
 
 
-def test_world_export_has_expected_records_per_cluster(shared: Path) -> None:
-    _, records = read_sections_and_records(shared / "orientdb-exports" / "world-3.2.34.json.gz")
+def test_world_export_has_expected_records_per_cluster() -> None:
+    _, records = read_sections_and_records(EXAMPLES / "world-3.2.34.json.gz")
     assert len(records) == 79_508
     # 3 of them are the engine's own.
     assert Counter(one.cluster for one in records) == {

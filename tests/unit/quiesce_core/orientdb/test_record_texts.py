@@ -24,6 +24,7 @@ from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
 from quiesce_core.orientdb.json_text import JsonPairs, parse_json
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, Irregularities, RecordParseError, parse_record
+from tests.paths import EXAMPLES
 from tests.sampling import examples
 from tests.unit.quiesce.records.strategies import documents
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
@@ -394,9 +395,9 @@ async def test_unknown_time_zone_is_rejected(tmp_path: Path) -> None:
         await import_records(tmp_path, 5, build_record_json(14, 0), zone="Mars/Base")
 
 
-async def test_dates_of_engine_1_3_are_converted(shared: Path) -> None:
+async def test_dates_of_engine_1_3_are_converted() -> None:
     cluster = ClusterInMemory()
-    path = shared / "orientdb-exports" / "engine-made" / "all-types-1.3.json.gz"
+    path = EXAMPLES / "all-types-1.3.json.gz"
     report = await import_database(cluster, path, "x")
     assert report.dates_turned > 0
     texts = [one.body for one in cluster.databases["x"].records.values()]

@@ -29,13 +29,13 @@ from tests.paths import EXAMPLES, ROOT
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
 from tests.unit.quiesce_core.orientdb.export_builder import build_record_json, write_export
 
-TEMPLATE = ("orientdb-exports", "templates", "orient-3.2-template.json")
+TEMPLATE = EXAMPLES / "orient-3.2-template.json"
 
 
-async def test_export_prints_lines_of_orientdb_manual(shared: Path, tmp_path: Path) -> None:
+async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
     """An export prints the lines of the page `Export and Import` in the same order, and nothing in between."""
     err = io.StringIO()
-    output, cluster, path = Output(out=io.StringIO(), err=err), ClusterInMemory(), shared.joinpath(*TEMPLATE)
+    output, cluster, path = Output(out=io.StringIO(), err=err), ClusterInMemory(), TEMPLATE
     with ExitStack() as stack:
         await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
     said = strip_progress_lines(err)
@@ -180,12 +180,12 @@ def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) ->
     assert json.loads(out.splitlines()[-1])["error"] == json.loads(err)["reason"] == "UNFIT_RECORD_IN_EXPORT"
 
 
-async def test_transfer_progress_as_json(shared: Path, tmp_path: Path) -> None:
+async def test_transfer_progress_as_json(tmp_path: Path) -> None:
     out = io.StringIO()
     output = Output(output_format="json", out=out, err=out)
     cluster = ClusterInMemory()
     with ExitStack() as stack:
-        path = shared.joinpath(*TEMPLATE)
+        path = TEMPLATE
         report = await import_database(cluster, path, "shop", progress=ImportProgressPrinter(output, stack, path))
     print_import_report(output, import_report_to_json(report))
     lines = [json.loads(line) for line in out.getvalue().splitlines()]

@@ -1,0 +1,131 @@
+"""Installs the programs that tests and linters need. It needs neither root nor conda.
+
+Each package goes to build/tools, and its programs are linked into .venv/bin. A program that is on the PATH is used as
+it is, without a download. If an installation fails, the tests of that program are skipped; with CI=true, this fails.
+"""
+
+import argparse
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+from typing import NamedTuple
+
+TOOLS_DIRECTORY = Path(__file__).resolve().parent.parent / "build" / "tools"
+BIN_DIRECTORY = Path(sys.prefix) / "bin"
+CHANNEL = os.environ.get("CONDA_FORGE_URL") or "conda-forge"
+INSTALL_TIMEOUT_S = 300
+# Instead of a version: conda-forge lacks the program, so it comes from this machine's Debian or Ubuntu.
+DEBIAN = "debian"
+
+
+class Package(NamedTuple):
+    name: str
+    version: str
+    programs: tuple[str, ...]
+
+
+PACKAGES_BY_GROUP = {
+    "test": [
+        Package("minio-server", "2025.01.20.14.49.07", ("minio",)),
+        Package("kubernetes-helm", "4.2.0", ("helm",)),
+        Package("kubernetes-client", "1.34.3", ("kubectl",)),
+        Package("fish", "4.6.0", ("fish",)),
+        Package("zsh", "5.9", ("zsh",)),
+        Package("haproxy", DEBIAN, ("haproxy",)),
+        Package("prometheus", DEBIAN, ("promtool",)),
+    ],
+    "lint": [
+        Package("actionlint", "1.7.12", ("actionlint",)),
+        Package("biome", "2.4.10", ("biome",)),
+    ],
+}
+
+
+def install_from_conda_forge(specs: list[str], prefix: Path) -> None:
+    """Install packages such as `python 3.14.*`, with their dependencies, into a new directory."""
+    import rattler
+
+    async def install() -> None:
+        records = await rattler.solve([CHANNEL], specs, virtual_packages=rattler.VirtualPackage.detect())
+        await rattler.install(records, prefix, execute_link_scripts=False, show_progress=False)
+
+    asyncio.run(asyncio.wait_for(install(), INSTALL_TIMEOUT_S))
+
+
+def unpack_from_debian(package: Package, prefix: Path) -> None:
+    """Unpack a package, and the dependencies that this machine lacks, into a new directory."""
+
+    def run(*command: str | Path) -> str:
+        process = subprocess.run(
+            command, cwd=prefix, capture_output=True, text=True, check=False, timeout=INSTALL_TIMEOUT_S
+        )
+        if process.returncode:
+            raise OSError(process.stderr.strip())
+        return process.stdout
+
+    (prefix / "bin").mkdir(parents=True)
+    plan = run("apt-get", "install", "--simulate", "--reinstall", "--no-install-recommends", package.name)
+    run("apt-get", "download", *re.findall(r"^Inst (\S+)", plan, re.MULTILINE))
+    for archive in prefix.glob("*.deb"):
+        run("dpkg-deb", "--extract", archive, ".")
+        archive.unlink()
+    libraries = f"{prefix}/usr/lib/{sysconfig.get_config_var('MULTIARCH')}:{prefix}/usr/lib"
+    for program in package.programs:
+        (executable,) = prefix.glob(f"usr/*bin/{program}")
+        wrapper = prefix / "bin" / program
+        wrapper.write_text(
+            f'#!/bin/sh\nLD_LIBRARY_PATH={shlex.quote(libraries)} exec {shlex.quote(str(executable))} "$@"\n'
+        )
+        wrapper.chmod(0o755)
+
+
+def is_available(program: str, prefix: Path) -> bool:
+    """Return whether a program can be used: the machine has it, or it was installed in the pinned version."""
+    link = BIN_DIRECTORY / program
+    if link.is_symlink():
+        return link.exists() and link.readlink() == prefix / "bin" / program
+    return link.exists() or shutil.which(program) is not None
+
+
+def ensure_installed(package: Package) -> bool:
+    """Install a package unless its programs are available. Print the reason and return False if that fails."""
+    prefix = TOOLS_DIRECTORY / f"{package.name}-{package.version}"
+    if all(is_available(program, prefix) for program in package.programs):
+        return True
+    print(f"Installing {', '.join(package.programs)} in {prefix}", flush=True)
+    shutil.rmtree(prefix, ignore_errors=True)
+    try:
+        if package.version == DEBIAN:
+            unpack_from_debian(package, prefix)
+        else:
+            install_from_conda_forge([f"{package.name} =={package.version}"], prefix)
+        # The links come last, so an interrupted installation starts again.
+        for program in package.programs:
+            (prefix / "bin" / program).stat()
+            (BIN_DIRECTORY / program).unlink(missing_ok=True)
+            (BIN_DIRECTORY / program).symlink_to(prefix / "bin" / program)
+    except Exception as error:  # noqa: BLE001 - rattler's errors have no common base class
+        remedy = "run `apt-get update`" if package.version == DEBIAN else "set CONDA_FORGE_URL to a mirror"
+        print(f"{package.name} cannot be installed: {str(error) or type(error).__name__}", file=sys.stderr)
+        print(f"Put {', '.join(package.programs)} on the PATH, or {remedy}.", file=sys.stderr)
+        return False
+    return True
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("groups", nargs="+", choices=PACKAGES_BY_GROUP)
+    packages = [package for group in parser.parse_args().groups for package in PACKAGES_BY_GROUP[group]]
+    failed_packages = [package.name for package in packages if not ensure_installed(package)]
+    if failed_packages and os.environ.get("CI"):
+        sys.exit(f"CI needs every tool. Missing: {', '.join(failed_packages)}")
+
+
+if __name__ == "__main__":
+    main()
