@@ -44,7 +44,7 @@ tools: $(BUILT) ## Install the programs that tests need, such as MinIO and Helm,
 	@$(BIN)/python scripts/install_tools.py test
 
 .PHONY: guides
-guides: tools ## Do what each guide says, and install the wheel, as a new user would
+guides: tools ## Do what each guide says, and install the wheels, as a new user would
 	@$(BIN)/python -m pytest tests/scenarios -m guide -n 3 --dist loadgroup
 
 .PHONY: long
@@ -102,7 +102,8 @@ lint: $(BUILT) ## Check style, types, generated files, structure and the Rust pa
 	@$(BIN)/python scripts/generate_docs.py --check
 	$(call say,proto)
 	@cd proto && ../$(BIN)/buf lint
-	$(call say,structure: import direction)
+	$(call say,structure: layers$(,) cycles and names)
+	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/python scripts/check_structure.py
 	$(call say,Rust: format and clippy)
 	@cargo fmt $(CARGO_MANIFEST) --check
@@ -126,8 +127,9 @@ audit: $(BUILT) ## Look for known vulnerabilities in the dependencies; needs the
 	@cd native && cargo deny check
 
 .PHONY: wheel
-wheel: $(BUILT) ## Write a wheel that installs without cargo to dist/, and the lock of its dependencies
+wheel: $(BUILT) ## Write the wheels of client and server to dist/, and the lock of their dependencies
 	@mkdir -p dist && rm -f dist/*.whl && cp deploy/requirements.lock dist/
+	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist ./quiesce
 	@$(BIN)/maturin build --quiet --release --locked --compatibility manylinux_2_34 --out dist
 
 .PHONY: sbom
@@ -147,7 +149,7 @@ image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="ano
 	@$(ENGINE) build --file deploy/Containerfile $(if $(BASE),--build-arg BASE=$(BASE)) --tag quiesce .
 
 .PHONY: package
-package: deb sbom ## Write everything for a release to dist/: the wheel, the Debian package and the SBOM
+package: deb sbom ## Write everything for a release to dist/: the wheels, the Debian package and the SBOM
 
 .PHONY: bench
 bench: $(BUILT) ## Measure beside etcd, PostgreSQL and OrientDB, and write docs/benchmarks.md; CASES="reads growth" for a part
@@ -164,7 +166,7 @@ build: $(BUILT) ## Make .venv, install what is needed and build the Rust part
 
 .PHONY: clean
 clean: ## Remove .venv and everything that was built or written by a run
-	rm -rf .venv native/target demo-output build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv native/target demo-output build dist .mypy_cache .ruff_cache .import_linter_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +
 	rm -f quiesce_core/_native*.so
 
@@ -172,7 +174,7 @@ $(CREATED):
 	@python=$$(scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv
 	@touch $@
 
-$(BUILT): $(CREATED) pyproject.toml requirements.lock $(RUST)
+$(BUILT): $(CREATED) pyproject.toml quiesce/pyproject.toml requirements.lock $(RUST)
 	@scripts/check_machine.sh >/dev/null
 	@$(BIN)/python scripts/build.py
 	@touch $@

@@ -992,6 +992,12 @@ class UnfitValue(NotApplied, status=Status.INVALID_ARGUMENT):
     """{detail}."""
 
 
+class ServerDistributionMissing(NotApplied, status=Status.FAILED_PRECONDITION):
+    """MATCHES needs the distribution quiesce-server, and only the client is installed. Install the wheel of
+    quiesce-server into this environment, or use LIKE.
+    """
+
+
 class WrongParameters(NotApplied, status=Status.INVALID_ARGUMENT):
     """The parameters do not fit the statement: {detail}."""
 

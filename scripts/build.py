@@ -111,6 +111,8 @@ def main() -> None:
         env["PATH"] = f"{TOOLCHAIN / 'cargo' / 'bin'}:{env['PATH']}"
         if not has_rust(env):
             fetch_rust(env)
+    # First the client: otherwise maturin would look for it on PyPI.
+    run("Installing the client", *PIP, "--no-deps", "--no-build-isolation", "--editable", "./quiesce", env=env)
     maturin = Path(sys.prefix) / "bin" / "maturin"
     run("Installing Quiesce", maturin, "develop", "--release", "--locked", "--extras", "dev", env=env)
     show("Quiesce is built.", keep=True)

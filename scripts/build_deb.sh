@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the Debian package in dist/ from the wheel there. `make deb` runs this. It needs Go for nfpm.
+# Builds the Debian package in dist/ from the wheels there. `make deb` runs this. It needs Go for nfpm.
 #
 # The argument is the version of Python that the package needs. The machine that builds the package does not need it.
 set -euo pipefail
@@ -7,7 +7,7 @@ export PYTHON=$1
 NFPM=github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.47.0
 
 bin=$PWD/.venv/bin
-wheel=$(echo dist/quiesce-*.whl)
+wheel=$(echo dist/quiesce_server-*.whl)
 VERSION=$(cut -d- -f2 <<<"$wheel")
 ARCH=$(dpkg --print-architecture)
 export VERSION ARCH
@@ -20,13 +20,13 @@ mkdir -p "$home/bin" "$root/usr/lib/systemd/system" "$root/usr/share/doc/quiesce
 # A virtual environment, made by hand because this machine may have another version of Python.
 ln -s "/usr/bin/python$PYTHON" "$home/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$PYTHON" >"$home/pyvenv.cfg"
-printf '#!/opt/quiesce/bin/python\nfrom quiesce.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"
+printf '#!/opt/quiesce/bin/python\nfrom quiesce_tools.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"
 chmod +x "$home/bin/quiesce"
 "$bin/python" -m pip install --quiet uv
 into=("$bin/uv" pip install --quiet --python-version "$PYTHON" --python-platform "$(uname -m)-manylinux_2_34"
     --only-binary ":all:" --target "$home/lib/python$PYTHON/site-packages")
 "${into[@]}" --require-hashes -r deploy/requirements.lock
-"${into[@]}" --no-deps "$wheel"
+"${into[@]}" --no-deps dist/quiesce-*.whl "$wheel"
 # Programs of the dependencies, for the Python of this machine.
 rm -rf "$home/lib/python$PYTHON/site-packages/bin"
 

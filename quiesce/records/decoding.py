@@ -34,7 +34,6 @@ from quiesce.records.types import (
     Long,
     Short,
 )
-from quiesce_core._native import excessive_number
 
 # Keep the text of each field: a decimal that becomes a float in between loses digits.
 _decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -43,6 +42,8 @@ _decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_json = msgspec.json.Decoder().decode
 _decode_string = msgspec.json.Decoder(str).decode
 _NULL = b"null"
+# A test compares these with the bounds that the nodes check, in native/src/record.rs.
+_MAX_NUMBER_CHARACTERS, _MAX_EXPONENT_DIGITS = 4_000, 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
 _RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
 
@@ -178,9 +179,16 @@ def _make_integer_decoder(integer_type: type[int], bits: int) -> Callable[[bytes
 def _decode_decimal(text: bytes) -> Decimal:
     value = Decimal(_unquote_number(text))
     # The nodes check the bounds of numbers, but not of numbers in quotes.
-    if text[0] == ord('"') and (not value.is_finite() or excessive_number(str(value).encode()) is not None):
+    if text[0] == ord('"') and not _is_within_bounds(value):
         raise ValueError("the number is out of bounds")
     return value
+
+
+def _is_within_bounds(number: Decimal) -> bool:
+    """Return whether the nodes would accept the number without quotes, so that it can be written back."""
+    text = str(number).upper()
+    exponent_digits = text.partition("E")[2].lstrip("+-0")
+    return number.is_finite() and len(text) <= _MAX_NUMBER_CHARACTERS and len(exponent_digits) <= _MAX_EXPONENT_DIGITS
 
 
 def _decode_float(text: bytes) -> Float:

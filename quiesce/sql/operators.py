@@ -14,6 +14,7 @@ from typing import Any
 
 from quiesce.errors import UnfitValue
 from quiesce.records import RID, Float, Long
+from quiesce.sql.patterns import matches_regex
 from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import (
     DOUBLE,
@@ -25,7 +26,6 @@ from quiesce.sql.values import (
     are_equal,
     are_equal_or_both_null,
     compare_values,
-    compile_regex,
     get_number_type,
     is_collection,
     is_number,
@@ -241,7 +241,7 @@ def _contains_any(value: Any, operand: Any) -> bool:
 
 
 def _matches_regex(value: Any, pattern: Any) -> bool:
-    return value is not None and pattern is not None and compile_regex(to_text(pattern)).matches(to_text(value))
+    return value is not None and pattern is not None and matches_regex(to_text(value), to_text(pattern))
 
 
 COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {

@@ -17,14 +17,12 @@ import unicodedata
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from functools import lru_cache
 from typing import Any, TypeAlias
 
-from quiesce.errors import QuiesceError, UnfitValue
+from quiesce.errors import QuiesceError
 from quiesce.records import RID, Float, Long
+from quiesce.sql.patterns import compile_like_pattern
 from quiesce.unicode import to_lower_case
-from quiesce_core._native import Pattern
-from quiesce_core.schema.patterns import CONSOLE_BYTES, compile_pattern
 
 # The types of numbers, narrowest first.
 INTEGER, LONG, FLOAT, DOUBLE, DECIMAL = range(5)
@@ -225,33 +223,13 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
 
 # --- texts
 
-_REGEX_METACHARACTERS = re.compile(r"[][\\{}()|*+$^.]")
-
 
 def matches_like_pattern(value: Any, pattern: Any) -> bool:
     """Return whether `value LIKE pattern`. % matches any text, ? matches any character, and case is ignored."""
     if value is None or pattern is None or is_collection(value) or is_collection(pattern):
         return False
     subject, pattern_text = to_text(value), to_text(pattern)
-    return bool(subject) and bool(pattern_text) and _compile_like_pattern(pattern_text).matches(to_lower_case(subject))
-
-
-@lru_cache(64)
-def _compile_like_pattern(pattern: str) -> Pattern:
-    quoted = _REGEX_METACHARACTERS.sub(r"\\\g<0>", to_lower_case(pattern))
-    return compile_regex(quoted.replace("%", ".*").replace("?", "."))
-
-
-def compile_regex(text: str) -> Pattern:
-    """Compile a regular expression.
-
-    Raises:
-        UnfitValue: the regular expression is invalid or not supported.
-    """
-    try:
-        return compile_pattern(text, CONSOLE_BYTES)
-    except ValueError as error:
-        raise UnfitValue(detail=f"the regular expression `{text}` cannot be used: {error}") from None
+    return bool(subject) and bool(pattern_text) and compile_like_pattern(pattern_text).matches(subject)
 
 
 def to_text(value: Any) -> str:

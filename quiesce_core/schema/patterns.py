@@ -1,4 +1,4 @@
-"""Regular expressions with OrientDB's syntax, for properties and for MATCHES and LIKE in the console.
+"""Regular expressions with OrientDB's syntax, for properties and for MATCHES.
 
 A pattern must match the whole text, as in Java's `String.matches`. The time is linear in the length of the text for
 every pattern. Look-around, back references, possessive quantifiers, and repetitions that need too large an automaton
@@ -13,8 +13,6 @@ from quiesce_core._native import Pattern
 
 # With this limit a pattern compiles in 4 ms at most. One log entry may contain many patterns.
 PROPERTY_BYTES = 64 << 10
-# Higher, because a slow pattern delays only the console that uses it.
-CONSOLE_BYTES = 1 << 20
 
 
 def compile_pattern(text: str, max_bytes: int = PROPERTY_BYTES) -> Pattern:

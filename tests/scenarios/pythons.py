@@ -30,7 +30,7 @@ def python_with_quiesce(version: str) -> str:
         shutil.copy(requirements, installed)
     packages = prefix / "lib" / f"python{version}" / "site-packages"
     (packages / "quiesce.pth").write_text(f"{ROOT}\n")
-    # The metadata has the version and the commands of the daemons.
+    # The metadata has the version.
     for stale in packages.glob("quiesce-*.dist-info"):
         shutil.rmtree(stale)
     for metadata in Path(sysconfig.get_path("purelib")).glob("quiesce-*.dist-info"):

@@ -1,36 +1,38 @@
-"""scripts/check_structure.py: the check finds each kind of fault."""
+"""The structure of the product: sizes of the layers, cycles, and the rules of scripts/check_structure.py."""
 
-import importlib.util
+import runpy
+from graphlib import TopologicalSorter
 from pathlib import Path
-from types import ModuleType
 
+import grimp
 import pytest
 
 from tests.paths import ROOT
 
+SCRIPT = runpy.run_path(str(ROOT / "scripts" / "check_structure.py"))
 
-@pytest.fixture(scope="module")
-def check() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("check_structure", ROOT / "scripts" / "check_structure.py")
-    assert spec
-    assert spec.loader
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+
+def test_no_package_has_more_than_a_third_of_the_lines() -> None:
+    line_counts = {
+        package: sum(
+            len(path.read_text().splitlines())
+            for path in (ROOT / package).rglob("*.py")
+            if not path.is_relative_to(ROOT / SCRIPT["GENERATED"])
+        )
+        for package in SCRIPT["PACKAGES"]
+    }
+    assert max(line_counts.values()) <= sum(line_counts.values()) / 3, line_counts
+
+
+def test_files_have_no_import_cycle() -> None:
+    """import-linter compares only siblings, so it misses a cycle through the `__init__.py` of a file's own package."""
+    graph = grimp.build_graph(*SCRIPT["PACKAGES"], cache_dir=None)
+    TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
 @pytest.mark.parametrize(
     ("sources", "complaint"),
     [
-        ({"quiesce/client/a.py": "from nodes.store import Store\n"}, "quiesce must not import nodes"),
-        ({"quiesce/a.py": "def f():\n    import coordinator.jobs\n"}, "quiesce must not import coordinator"),
-        ({"nodes/a.py": "import coordinator\n"}, "nodes must not import coordinator"),
-        ({"coordinator/a.py": "from nodes import config\n"}, "coordinator must not import nodes"),
-        ({"nodes/a.py": "import grpc.aio\nx = grpc.aio.insecure_channel('a')\n"}, "made by quiesce.rpc only"),
-        (
-            {"nodes/a/x.py": "from nodes.b.y import Y\n", "nodes/b/y.py": "def f():\n    from nodes.a import x\n"},
-            "nodes/a/x.py:1: the imports between packages form a cycle",
-        ),
         (
             {"nodes/a.py": "class Same:\n    pass\n", "quiesce/b/c.py": "class Same:\n    pass\n"},
             "class Same is also in nodes/a.py:1",
@@ -38,22 +40,17 @@ def check() -> ModuleType:
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
     ],
 )
-def test_violation_is_reported(check: ModuleType, sources: dict[str, str], complaint: str) -> None:
-    [found] = check.complaints({Path(path): source for path, source in sources.items()})
-    assert complaint in found
+def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
+    [message] = SCRIPT["complaints"]({Path(path): source for path, source in sources.items()})
+    assert complaint in message
 
 
 @pytest.mark.parametrize(
     "sources",
     [
-        {"nodes/a.py": "from quiesce.errors import QuiesceError\n"},
-        {"coordinator/a.py": "import quiesce.client\n"},
-        {"quiesce/rpc/a.py": "import grpc.aio\nx = grpc.aio.server()\n"},
-        {"nodes/nodes.py": "from . import store\n"},
-        {"nodes/a/x.py": "from nodes.a.y import Y\n", "nodes/a/y.py": "from nodes.a.x import X\n"},
         {"tests/unit/test_a.py": f"def test_{'a' * 75}(): ...\n"},
         {"nodes/a/x.py": "class _Same:\n    pass\n", "nodes/a/y.py": "class _Same:\n    pass\n"},
     ],
 )
-def test_valid_modules_pass(check: ModuleType, sources: dict[str, str]) -> None:
-    assert check.complaints({Path(path): source for path, source in sources.items()}) == []
+def test_valid_modules_pass(sources: dict[str, str]) -> None:
+    assert SCRIPT["complaints"]({Path(path): source for path, source in sources.items()}) == []

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import UnfitValue
-from quiesce.sql.values import compile_regex, matches_like_pattern
 from quiesce.v1 import database_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import compile_pattern
@@ -116,16 +114,6 @@ def test_catastrophic_backtracking_pattern_is_fast(tmp_path: Path) -> None:
     replica.apply_ok(alter(new_class("A", properties=[declared])))
     replica.apply_ok(written(*[create("A", p="a" * 26)] * 1_000))
     assert replica.apply_refused(written(create("A", p="a" * 27)))[0] == "CONSTRAINT_VIOLATED"
-
-
-@pytest.mark.timeout(60)
-def test_catastrophic_backtracking_pattern_is_fast_in_console() -> None:
-    text = "a" * 5_000
-    assert not compile_regex("(a*)*b").matches(text)
-    assert not matches_like_pattern(text, "%a" * 50 + "%b")
-    assert matches_like_pattern("A.b\\c[d]", "a.B\\%[?]")
-    with pytest.raises(UnfitValue, match="look-ahead"):
-        compile_regex("(?=a)")
 
 
 async def test_an_import_reports_patterns_that_are_kept_and_not_enforced(tmp_path: Path) -> None:

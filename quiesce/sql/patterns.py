@@ -1,0 +1,90 @@
+"""The patterns of LIKE and MATCHES. For both, the time of a match is linear in the length of the text."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from quiesce.errors import ServerDistributionMissing, UnfitValue
+from quiesce.unicode import to_lower_case
+
+_MAX_LIKE_CHARACTERS = 4_096
+# OrientDB turns the wildcards into `.` and `.*` of Java, which match none of these.
+_LINE_TERMINATORS = "\n\r\x85\u2028\u2029"
+# More than for a property, because a slow pattern delays only the query that uses it.
+_MAX_AUTOMATON_BYTES = 1 << 20
+
+
+class LikePattern:
+    """A pattern of LIKE: `%` matches any text in one line, `?` any character in it, and case is ignored.
+
+    This is the Shift-And algorithm (Baeza-Yates and Gonnet, 1992), which never backtracks. Bit n of the state is set if
+    the text so far matches the first n characters of the pattern. A `%` does not count as a character.
+    """
+
+    def __init__(self, pattern: str) -> None:
+        pattern = to_lower_case(pattern)
+        self._longest_literal = max(re.split("[%?]", pattern), key=len)
+        literal_masks: dict[str, int] = {}
+        self._percent_mask = self._question_mask = 0
+        bit = 1
+        for character in pattern:
+            if character == "%":
+                self._percent_mask |= bit
+                continue
+            if character == "?":
+                self._question_mask |= bit
+            else:
+                literal_masks[character] = literal_masks.get(character, 0) | bit
+            bit <<= 1
+        self._final_bit = bit
+        # For each character: the bits that it advances, and the bits that it keeps.
+        self._masks = {
+            character: (mask | self._question_mask, self._percent_mask) for character, mask in literal_masks.items()
+        } | {character: (literal_masks.get(character, 0), 0) for character in _LINE_TERMINATORS}
+
+    def matches(self, text: str) -> bool:
+        """Return whether the whole text matches."""
+        text = to_lower_case(text)
+        # This rejects most records of a scan without the slow loop.
+        if self._longest_literal not in text:
+            return False
+        state, wildcard_masks = 1, (self._question_mask, self._percent_mask)
+        for character in text:
+            advance_mask, keep_mask = self._masks.get(character, wildcard_masks)
+            state = (state & advance_mask) << 1 | state & keep_mask
+            if not state:
+                return False
+        return bool(state & self._final_bit)
+
+
+@lru_cache(64)
+def compile_like_pattern(pattern: str) -> LikePattern:
+    """Compile a pattern of LIKE.
+
+    Raises:
+        UnfitValue: the pattern is too long.
+    """
+    if len(pattern) > _MAX_LIKE_CHARACTERS:
+        raise UnfitValue(
+            detail=f"a pattern of LIKE has {len(pattern):,} characters, more than {_MAX_LIKE_CHARACTERS:,}"
+        )
+    return LikePattern(pattern)
+
+
+def matches_regex(text: str, regex: str) -> bool:
+    """Return whether a whole text matches a regular expression in Java's syntax.
+
+    Raises:
+        ServerDistributionMissing: only the client is installed.
+        UnfitValue: the regular expression is invalid or not supported.
+    """
+    try:
+        # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
+        from quiesce_core.schema.patterns import compile_pattern
+    except ModuleNotFoundError:
+        raise ServerDistributionMissing from None
+    try:
+        return compile_pattern(regex, _MAX_AUTOMATON_BYTES).matches(text)
+    except ValueError as error:
+        raise UnfitValue(detail=f"the regular expression `{regex}` cannot be used: {error}") from None

@@ -1,0 +1,49 @@
+"""LIKE and MATCHES mean what they mean in OrientDB, and never backtrack."""
+
+import re
+import sys
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from quiesce.errors import ServerDistributionMissing, UnfitValue
+from quiesce.sql.patterns import matches_regex
+from quiesce.sql.values import matches_like_pattern
+
+
+@settings(max_examples=500)
+@given(st.text("aAbé%?\n\u2028", min_size=1, max_size=6), st.text("aBÉ%%??\n", min_size=1, max_size=6))
+@example("a\nb", "a%")
+@example("a\nb", "a?b")
+@example("a\nb", "%\n?")
+@example("aab", "%ab")
+@example("ab", "a%%b%")
+@example("aba", "ab")
+@example("A.b\\c[d]", "a.B\\%[?]")
+def test_like_equals_the_regex_that_orientdb_builds(text: str, pattern: str) -> None:
+    """See OQueryHelper.like. The regular expression runs in the engine that follows Java."""
+    regex = re.sub(r"[][\\{}()|*+$^.]", r"\\\g<0>", pattern.lower()).replace("%", ".*").replace("?", ".")
+    assert matches_like_pattern(text, pattern) == matches_regex(text.lower(), regex)
+
+
+@pytest.mark.timeout(60)
+def test_patterns_with_catastrophic_backtracking_finish() -> None:
+    text = "b" + "a" * 50_000
+    assert not matches_regex(text, "b(a*)*b")
+    assert not matches_like_pattern(text, "%a" * 2_000 + "%?b")
+    assert matches_like_pattern(text, "%a" + "?" * 4_000)
+
+
+def test_unusable_patterns_are_refused() -> None:
+    with pytest.raises(UnfitValue, match="look-ahead"):
+        matches_regex("a", "(?=a)")
+    with pytest.raises(UnfitValue, match="4,097 characters"):
+        matches_like_pattern("a", "a" * 4_097)
+
+
+def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "quiesce_core.schema.patterns", None)
+    with pytest.raises(ServerDistributionMissing, match="quiesce-server"):
+        matches_regex("a", "a")
+    assert matches_like_pattern("a", "?")
