@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -168,17 +167,11 @@ def load_store(
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
         # The report is about the snapshot's databases. Each document of `system` has one entry.
         load.report_index_progress(entries - len(manifest.policies or ()) - len(manifest.repositories or ()))
-    except BaseException as error:
-        # RocksDB releases its files only after the last reference to the loader. The frames of the traceback hold such
-        # references.
-        del loader
-        traceback.clear_frames(error.__traceback__)
-        if isinstance(error, UnfitIndex):
-            option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
-            raise IndexNotRestored(
-                index=error.index, database=error.database, detail=error.detail, option=option
-            ) from None
-        raise
+    except UnfitIndex as error:
+        option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
+        raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
+    finally:
+        loader.close()
     # Read the store in the same way as for a backup.
     with CheckpointReader(loader.directory) as reader:
         actual_id, expected_id = (

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -100,9 +99,6 @@ def salvage_node(
         write_identity(data.path, identity)
         data.finish_initialization()
     except BaseException as error:
-        # RocksDB releases its files only after the last reference to an iterator. The frames of the traceback hold such
-        # references.
-        traceback.clear_frames(error.__traceback__)
         data.begin_initialization()
         data.finish_initialization()
         if isinstance(error, OSError):

@@ -33,15 +33,15 @@ def _read_records_backwards(
     """Return the last records before `end_key`, and the lowest of their keys. The key is empty if none are left."""
     records: dict[bytes, bytes | None] = {}
     records_left, bytes_left = limits.records, limits.bytes
-    rows = engine.open_iterator_at_end(RECORDS, end_key)
+    cursor = engine.open_cursor_at_end(RECORDS, end_key)
     with engine.translate_errors("reading"):
-        while rows.valid():
-            key, value = rows.key(), rows.value()
+        while cursor.rows.valid():
+            key, value = cursor.rows.key(), cursor.rows.value()
             records[key] = value
             records_left, bytes_left = records_left - 1, bytes_left - len(value)
             if records_left <= 0 or bytes_left <= 0:
                 return records, key
-            rows.prev()
+            cursor.rows.prev()
         # The iterator also stops at a damaged block.
-        rows.status()
+        cursor.rows.status()
     return records, b""

@@ -151,9 +151,9 @@ class _RebuildStep:
         return self._rows_left <= 0 or self._bytes_left <= 0
 
     def _scan_backwards(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._engine.open_iterator_at_end(family, end)
+        cursor = self._engine.open_cursor_at_end(family, end)
         with self._engine.translate_errors("reading"):
-            while rows.valid() and rows.key() >= begin:
-                yield rows.key(), rows.value()
-                rows.prev()
-            rows.status()
+            while cursor.rows.valid() and cursor.rows.key() >= begin:
+                yield cursor.rows.key(), cursor.rows.value()
+                cursor.rows.prev()
+            cursor.rows.status()

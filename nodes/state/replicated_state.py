@@ -16,6 +16,7 @@ from nodes.raft.applier import CheckpointMetadata, CommittedEntry
 from nodes.state import membership
 from nodes.state.commands import CommandPosition, apply_command, decode_commands
 from nodes.state.working import WorkingState
+from nodes.store.engine import close_on_error
 from nodes.store.store import Store, StoreFileSystem
 from quiesce.errors import DamagedStore
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
@@ -56,14 +57,16 @@ class ReplicatedState:
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
         # Held while entries are applied, so that a checkpoint for another node is taken between two calls.
         self._lock = threading.Lock()
-        self._working = WorkingState(self.store)
+        with close_on_error(self.store.close):
+            self._working = WorkingState(self.store)
         # The log position of a checkpoint that must be taken as soon as its entry is applied.
         self._log_position: CheckpointPosition | None = None
         # Entries and bytes that were applied since the last sync of the store.
         self._unsynced_entries = 0
         self._unsynced_bytes = 0
         self._notified_lease = self.store.state.lease
-        self.checkpoints.remove_all_except(self._get_lease_epoch())
+        with close_on_error(self.store.close):
+            self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     @property
     def applied(self) -> tuple[int, int]:

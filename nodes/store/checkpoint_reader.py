@@ -9,7 +9,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, translate_rocksdb_error
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
 from nodes.store.metadata import read_state_and_definitions
 from quiesce.errors import DamagedStore
 from quiesce.unicode import to_upper_case
@@ -181,7 +181,9 @@ class CheckpointReader(SnapshotReader):
     """
 
     def __init__(self, directory: Path, *, strict_wal: bool = True) -> None:
-        super().__init__(Engine(directory, read_only=True, strict_wal=strict_wal))
+        engine = Engine(directory, read_only=True, strict_wal=strict_wal)
+        with close_on_error(engine.close):
+            super().__init__(engine)
 
     def __enter__(self) -> CheckpointReader:
         return self

@@ -6,7 +6,8 @@ import contextlib
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from rocksdict import (
@@ -52,6 +53,21 @@ Batch = WriteBatch
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
 
 
+class Cursor:
+    """Holds an iterator until its engine is closed.
+
+    RocksDB stays open as long as one of its iterators exists, and a traceback keeps the local variables of its frames.
+    So use `cursor.rows` each time, and never keep it in a variable.
+    """
+
+    def __init__(self, rows: RdictIter) -> None:
+        self.rows = rows
+
+    def close(self) -> None:
+        """Release the iterator."""
+        del self.rows
+
+
 class Engine:
     """An open RocksDB directory.
 
@@ -70,6 +86,7 @@ class Engine:
 
     def __init__(self, directory: Path, *, read_only: bool = False, strict_wal: bool = False) -> None:
         self.directory = directory
+        self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
         cache = Cache(CACHE_BYTES)
         families = {name: _build_options(cache, large_memtable=name in (RECORDS, INDEXES)) for name in FAMILIES}
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
@@ -120,20 +137,29 @@ class Engine:
 
     def scan(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the entries of a range as they were at the start of the scan."""
-        return scan_range(self.open_iterator(family, end), begin, end, self.directory)
+        return scan_range(self.open_cursor(family, end), begin, end, self.directory)
 
     def open_iterator(self, family: str, end: bytes) -> RdictIter:
-        """Return an iterator over the current entries before the key `end`."""
+        """Return an iterator over the current entries before the key `end`.
+
+        It keeps RocksDB open even after `close`. For an engine that writes, use `open_cursor`.
+        """
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
         return self._families[family].iter(read_options)
 
-    def open_iterator_at_end(self, family: str, end: bytes) -> RdictIter:
-        """Return the same iterator as `open_iterator`, at the last entry."""
-        rows = self.open_iterator(family, end)
+    def open_cursor(self, family: str, end: bytes) -> Cursor:
+        """Return a cursor over the current entries before the key `end`. It is closed with the engine."""
+        cursor = Cursor(self.open_iterator(family, end))
+        self._cursors.add(cursor)
+        return cursor
+
+    def open_cursor_at_end(self, family: str, end: bytes) -> Cursor:
+        """Return the same cursor as `open_cursor`, at the last entry."""
+        cursor = self.open_cursor(family, end)
         with self.translate_errors("reading"):
-            rows.seek_to_last()
-        return rows
+            cursor.rows.seek_to_last()
+        return cursor
 
     def create_snapshots(self) -> Mapping[str, Snapshot]:
         """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
@@ -204,8 +230,8 @@ class Engine:
     def flush(self) -> None:
         """Write the memtables of all column families to files, durably."""
         with self.translate_errors("flushing"):
-            for rdict in self._families.values():
-                rdict.flush(True)
+            for name in FAMILIES:
+                self._families[name].flush(True)
 
     def create_checkpoint(self, directory: Path) -> None:
         """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
@@ -275,11 +301,27 @@ class Engine:
             self._families[family].ingest_external_file([str(path) for path in paths], options)
 
     def close(self) -> None:
-        """Close the files. Snapshots that are still in use stay readable."""
+        """Stop RocksDB's background work, wait for it, and close the files and all cursors.
+
+        Snapshots and iterators that are still in use stay readable. They keep the files open until they are released.
+        """
+        self._db.cancel_all_background(True)
+        for cursor in list(self._cursors):
+            cursor.close()
         self._handles.clear()
         self._families.clear()
         # Rdict.close() would flush first, which is not necessary: no data is lost without it.
         del self._db
+
+
+@contextlib.contextmanager
+def close_on_error(close: Callable[[], None]) -> Iterator[None]:
+    """Call `close` if the block raises an exception. The caller may then remove the directory, or open it again."""
+    try:
+        yield
+    except BaseException:
+        close()
+        raise
 
 
 def _replace_wal_link_with_copy(directory: Path) -> None:
@@ -298,24 +340,23 @@ def _replace_wal_link_with_copy(directory: Path) -> None:
             raise build_disk_error("copy", link, error) from error
 
 
-def scan_range(rows: RdictIter, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the entries of an iterator from `begin` up to, but not including, `end`.
+def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries of a cursor from `begin` up to, but not including, `end`.
 
     Raises:
         DamagedStore: a block does not match its checksum.
     """
     # Rdict.items() ends silently at a damaged block. Only RdictIter reports a status.
-    valid, key, value, advance = rows.valid, rows.key, rows.value, rows.next
     try:
-        rows.seek(begin)
-        while valid():
-            current_key = key()
+        cursor.rows.seek(begin)
+        while cursor.rows.valid():
+            current_key = cursor.rows.key()
             if current_key >= end:
                 return
-            entry = current_key, value()
-            advance()
+            entry = current_key, cursor.rows.value()
+            cursor.rows.next()
             yield entry
-        rows.status()
+        cursor.rows.status()
     except Exception as error:
         raise translate_rocksdb_error(error, "reading", directory) from error
 

@@ -161,7 +161,7 @@ def compute_build_step(
     entries: dict[bytes, bytes] = {}
     for cluster_id in sorted((cluster_id for cluster_id in clusters if cluster_id <= cluster), reverse=True):
         begin, end = keys.get_cluster_range(database, cluster_id)
-        rows = engine.open_iterator_at_end(
+        scan = engine.open_cursor_at_end(
             RECORDS, RECORD.pack(database, cluster_id, position) if cluster_id == cluster else end
         )
         last_rid: bytes | None = begin
@@ -170,7 +170,7 @@ def compute_build_step(
             try:
                 with engine.translate_errors("reading"):
                     records_read, bytes_read, last_rid = index_keys(
-                        index, rows, begin, max_records, min(max_bytes, _BATCH_BYTES), compute_keys, computed
+                        index, scan.rows, begin, max_records, min(max_bytes, _BATCH_BYTES), compute_keys, computed
                     )
             finally:
                 # If a record is refused, an earlier one can have a duplicate key. Every replica must name that error.
@@ -274,15 +274,15 @@ def _compute_entries(
     compute_keys = build_key_extractor(index)
     for cluster in clusters:
         begin, end = keys.get_cluster_range(database, cluster)
-        rows = engine.open_iterator(RECORDS, end)
+        scan = engine.open_cursor(RECORDS, end)
         last_rid: bytes | None = begin
         with engine.translate_errors("reading"):
-            rows.seek(begin)
+            scan.rows.seek(begin)
             while last_rid is not None:
                 computed: IndexEntries = []
                 try:
                     _, bytes_read, last_rid = index_keys(
-                        index, rows, None, BATCH_RECORDS, _BATCH_BYTES, compute_keys, computed
+                        index, scan.rows, None, BATCH_RECORDS, _BATCH_BYTES, compute_keys, computed
                     )
                 finally:
                     # Also if a record is refused: an earlier one can have a duplicate key. Then this is the error.

@@ -13,7 +13,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error
 from nodes.store.index_entries import fill_new_index
 from nodes.store.metadata import STORE_FORMAT, encode_database
 from nodes.store.schema import DatabaseSchema
@@ -56,7 +56,8 @@ class StoreLoader:
         # What a `CheckpointReader` can open after `finish`.
         self.directory = self._engine.directory
         self._table_directory = directory / "store-loading"
-        self._table_directory.mkdir()
+        with close_on_error(self.close):
+            self._table_directory.mkdir()
         self._databases: dict[int, DatabaseSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
@@ -173,6 +174,10 @@ class StoreLoader:
         durable_files.remove_tree(self._table_directory)
         self._store.close()
         return entry_count
+
+    def close(self) -> None:
+        """Close the store, so that its directory can be removed. Does nothing after `finish`."""
+        self._store.close(sync=False)
 
     def _build_index(
         self,

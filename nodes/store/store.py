@@ -20,7 +20,7 @@ from pathlib import Path
 
 from rocksdict import RdictIter, Snapshot
 
-from nodes.store.engine import Batch, Engine
+from nodes.store.engine import Batch, Engine, close_on_error
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
 from quiesce.errors import DamagedStore, StoreClosed, build_disk_error
@@ -55,12 +55,13 @@ class Store:
         # If the previous process was killed, CURRENT may be only in the page cache.
         files.sync_directory(directory)
         generation = _Generation(files.open_engine(directory / name))
-        # RocksDB syncs its files and their names, but not the name of their directory.
-        files.sync_directory(directory)
-        files.sync_directory(directory.parent)
-        self.state = load_state(generation.engine)
-        # Remove other directories only after this one was read successfully.
-        _remove_stale_directories(directory, name, files)
+        with close_on_error(generation.engine.close):
+            # RocksDB syncs its files and their names, but not the name of their directory.
+            files.sync_directory(directory)
+            files.sync_directory(directory.parent)
+            self.state = load_state(generation.engine)
+            # Remove other directories only after this one was read successfully.
+            _remove_stale_directories(directory, name, files)
         self._publish_state(generation, self.state)
 
     @property
@@ -132,22 +133,29 @@ class Store:
         files.sync_tree(new_directory)
         files.sync_directory(self.directory)
         generation = _Generation(files.open_engine(new_directory, strict_wal=True))
-        state = load_state(generation.engine)
-        files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
+        with close_on_error(generation.engine.close):
+            state = load_state(generation.engine)
+            files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
         with self._write_lock:
             self.state = state
             self._publish_state(generation, state)
             self._retire_generation(old_generation, remove=True)
 
-    def close(self) -> None:
-        """Make everything durable and close the store. Open views can still be read."""
+    def close(self, *, sync: bool = True) -> None:
+        """Make everything durable, unless `sync` is False, and close the store, even if that fails.
+
+        Open views can still be read.
+        """
         with self._lock:
             generation = self._published.generation
             if generation.retired:
                 return
-        generation.engine.sync()
-        with self._write_lock:
-            self._retire_generation(generation, remove=False)
+        try:
+            if sync:
+                generation.engine.sync()
+        finally:
+            with self._write_lock:
+                self._retire_generation(generation, remove=False)
 
     def _publish_state(self, generation: _Generation, state: StoreState) -> None:
         # The only writer calls this between two writes, so all column families show the same state.

@@ -14,7 +14,7 @@ from rocksdict import RdictIter, Snapshot
 
 from nodes.store import index_entries, keys
 from nodes.store.case_folding_repair import IndexRepair, has_unicode_16_letters, list_key_variants, needs_rebuild
-from nodes.store.engine import INDEXES, META, RECORDS, get_from_snapshot, scan_range, translate_rocksdb_error
+from nodes.store.engine import INDEXES, META, RECORDS, Cursor, get_from_snapshot, scan_range, translate_rocksdb_error
 from nodes.store.metadata import StoreState
 from nodes.store.schema import DatabaseSchema
 from quiesce.errors import (
@@ -370,7 +370,7 @@ class StoreView:
         return self._snapshots[name]
 
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._scan_with_iterator(family, lambda rows: scan_range(rows, begin, end, self._directory))
+        return self._scan_with_iterator(family, lambda rows: scan_range(Cursor(rows), begin, end, self._directory))
 
     def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Iterator[Step]:
         """Call `scan_rows` with the iterator of a column family, and yield its results.

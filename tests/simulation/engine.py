@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import bisect
 import random
+import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -158,6 +159,7 @@ class SimulatedEngine(Engine):
     def __init__(self, disk: SimulatedDisk, directory: Path) -> None:
         self.directory = directory
         self._disk = disk
+        self._cursors = weakref.WeakSet()
         image = disk.names.get(directory)
         if image is None:
             disk.operation("create", directory)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from nodes.store import CheckpointReader, keys
 from nodes.store.engine import INDEXES, META, RECORDS
 from nodes.worker.walk import compute_store_content_id
-from quiesce.errors import ExitCode, InvalidRequest
+from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce_core.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
@@ -24,6 +24,7 @@ from quiesce_tools.cli.main import run
 from tests.unit.nodes.offline.restored import back_up, new_replica, restore_replica
 from tests.unit.nodes.state import entries
 from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, new_index
+from tests.unit.nodes.store.test_closing import list_open_files
 
 Capture = pytest.CaptureFixture[str]
 
@@ -191,6 +192,11 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 6, 5): record}})
     engine.write(batch)
     back_up(people, repository, "s1")
+
+    # The exception and its frames still exist, but the store must be closed.
+    with pytest.raises(IndexNotRestored) as failure:
+        restore_replica(people.directory.parent / "failed", repository, "s1")
+    assert list_open_files(people.directory.parent / "failed") == [], failure
 
     assert run(restore_arguments(repository)) == ExitCode.REFUSED
     error = capsys.readouterr().err

@@ -431,7 +431,7 @@ def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
             (b"", keys.get_prefix_end(b"")),
             (b"\x03", b"\x04"),
         ):
-            rows = engine.open_iterator_at_end(RECORDS, end)
+            rows = engine.open_cursor_at_end(RECORDS, end).rows
             for key, _ in reversed(list(engine.scan(RECORDS, begin, end))):
                 assert rows.key() == key
                 rows.prev()
