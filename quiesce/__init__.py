@@ -1,8 +1,10 @@
-"""Quiesce: a replicated record store that backs itself up while it serves.
+"""The client library of Quiesce, a replicated record store that backs itself up while it serves.
 
 `Client` and `AsyncClient` read and write the records of a cluster. `create`, `update`, `delete`, `expect` and
 `expect_free_key` make the operations of a write. `quiesce.records` has the types of values that Python lacks. Every
 error is a `QuiesceError`; `quiesce.errors` defines them.
+
+This package is a distribution of its own. It must stay pure Python, and import nothing that only Unix has.
 """
 
 from __future__ import annotations

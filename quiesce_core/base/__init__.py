@@ -1,1 +1,1 @@
-"""Files, paths, processes and rate limits. These modules import no other part of `quiesce_core`."""
+"""Small helpers for files, paths, processes, options and time. They import no other part of `quiesce_core`."""

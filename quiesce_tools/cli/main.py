@@ -24,11 +24,12 @@ from quiesce_tools.cli.output import Output
 
 # Name, `module:function` under quiesce_tools.cli.commands, and short help. A module is imported only when its command
 # is used, so that `quiesce --help` starts quickly. Neighbours with the same help share a line of it.
+# The console and the doctor build on other commands, and have packages of their own beside `commands`.
 _COMMANDS = {
     "up": ("up:start_local_cluster", "Start a cluster and a coordinator on this machine."),
     "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
     "databases": ("databases:databases_group", "List, create, show and drop databases."),
-    "console": ("console:run_console", "Run SQL and other commands of OrientDB's console."),
+    "console": ("console.command:run_console", "Run SQL and other commands of OrientDB's console."),
     "import": ("import_:run_import", "Copy a database from or to a file in OrientDB's format."),
     "export": ("export:run_export", "Copy a database from or to a file in OrientDB's format."),
     "orientdb": ("orientdb:orientdb_group", "Inspect and compare files in OrientDB's format."),
@@ -46,7 +47,7 @@ _COMMANDS = {
     "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
     "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
     "health": ("health:check_health", "Check whether a node or a coordinator serves."),
-    "doctor": ("doctor:run_doctor", "Find frequent mistakes, and say what to do."),
+    "doctor": ("doctor.command:run_doctor", "Find frequent mistakes, and say what to do."),
     "support-bundle": ("support_bundle:write_support_bundle", "Collect what a maintainer needs to help."),
     "check": ("check:check_node", "Check the data of a stopped node for damage."),
     "salvage": ("salvage:salvage_data", "Save the data of one node if most nodes are lost."),
@@ -70,7 +71,8 @@ class LazyCommandGroup(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
-        return _add_shared_options(getattr(importlib.import_module(f"quiesce_tools.cli.commands.{module}"), name))
+        package = "quiesce_tools.cli" if "." in module else "quiesce_tools.cli.commands"
+        return _add_shared_options(getattr(importlib.import_module(f"{package}.{module}"), name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -18,11 +18,12 @@ from tests.scenarios.launcher import Forked, Launcher
 
 # Run by the child itself, not as preexec_fn: gRPC's threads in this process do not go with code between fork and exec.
 _QUIESCE = """
-import ctypes, runpy, signal, sys
+import ctypes, importlib.util, runpy, signal, sys
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 sys.argv[0] = "quiesce"
-runpy.run_module("quiesce", run_name="__main__")
+# Up to version 0.2.0, the command was in the package `quiesce`.
+runpy.run_module("quiesce_tools" if importlib.util.find_spec("quiesce_tools") else "quiesce", run_name="__main__")
 """
 
 

@@ -107,7 +107,7 @@ class Launcher:
 def _import_all() -> None:
     for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
         importlib.import_module(module.name)
-    for name in ("nodes.daemon", "coordinator.daemon"):
+    for name in ("nodes.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
         importlib.import_module(name)
     # The first use builds the parser.
     parse_statement("SELECT 1")

@@ -1,6 +1,8 @@
 """The structure of the product: sizes of the layers, cycles, and the rules of scripts/check_structure.py."""
 
 import runpy
+import sys
+from configparser import ConfigParser
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -28,6 +30,27 @@ def test_files_have_no_import_cycle() -> None:
     """import-linter compares only siblings, so it misses a cycle through the `__init__.py` of a file's own package."""
     graph = grimp.build_graph(*SCRIPT["PACKAGES"], cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
+
+
+def test_picture_and_contracts_have_the_same_layers() -> None:
+    contracts = ConfigParser()
+    contracts.read(ROOT / ".importlinter")
+    picture = (ROOT / "docs" / "design.md").read_text().partition("## Layers")[2].split("```")[1]
+    rows = [line.split("│")[1:-1] for line in picture.splitlines()]
+    # The cells of the left column from top to bottom, then those of the right column.
+    text = " ".join(" ".join(cell for column in (0, 1) for row in rows for cell in row[column : column + 1]).split())
+    for contract in contracts.values():
+        if "containers" in contract:
+            assert f"{contract['containers']}/ {' > '.join(contract['layers'].strip().splitlines())}" in text
+
+
+def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
+    graph = grimp.build_graph("quiesce", include_external_packages=True, cache_dir=None)
+    unix_modules = {"curses", "fcntl", "grp", "posix", "pty", "pwd", "readline", "resource", "syslog", "termios", "tty"}
+    imported_names = {module.partition(".")[0] for module in graph.modules}
+    dependencies = {"google", "grpc", "grpc_status", "lark", "msgspec"}
+    # Only MATCHES imports `quiesce_core`, as `.importlinter` ensures.
+    assert imported_names - (sys.stdlib_module_names - unix_modules) == {"quiesce", "quiesce_core", *dependencies}
 
 
 @pytest.mark.parametrize(

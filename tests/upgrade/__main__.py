@@ -35,7 +35,7 @@ _COMMANDS = ("nodes", "databases", "backup", "jobs", "snapshots verify latest", 
 class Upgrade:
     """Exchanges nodes, and checks after each exchange that all is well. The cluster must not run yet."""
 
-    def __init__(self, field: CrashHarness, rng: random.Random, build: Build) -> None:
+    def __init__(self, field: CrashHarness, rng: random.Random, build: Build, coordinator_build: Build) -> None:
         self._field = field
         self._rng = rng
         self._builds = dict.fromkeys(field.cluster.nodes, build)
@@ -45,7 +45,7 @@ class Upgrade:
         for coordinator in cluster.coordinators:
             # Each one locks its directory.
             coordinator.arguments += ["--drill-directory", str(coordinator.log.with_suffix(".drills"))]
-        cluster.coordinators = [build.daemon(daemon) for daemon in cluster.coordinators]
+        cluster.coordinators = [coordinator_build.daemon(daemon) for daemon in cluster.coordinators]
 
     def to(self, build: Build) -> None:
         """Exchange all nodes that have another version."""
@@ -114,7 +114,8 @@ class Upgrade:
         addresses = {"QUIESCE_CLUSTER": cluster.addresses, "QUIESCE_COORDINATOR": cluster.coordinator_address}
         for command in _COMMANDS:
             done = subprocess.run(
-                [build.python, "-m", "quiesce", *command.split()], cwd=build.directory, env={**os.environ, **addresses},
+                [Path(build.python).with_name("quiesce"), *command.split()],
+                cwd=build.directory, env={**os.environ, **addresses},
                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=_SERVES_S, check=False,
             )  # fmt: skip
             if done.returncode != 0:
@@ -142,8 +143,9 @@ def _since(began: float) -> str:
 def _run(directory: Path, last: Build, last_level: int, rng: random.Random) -> None:
     this, following = Build("this"), next_version(directory / "next")
     field = CrashHarness(directory / "cluster", coordinators=2)
-    # At first, all daemons run as after the installation of this version, before their restart.
-    upgrade = Upgrade(field, rng, without_restart(last, this, directory / "workers"))
+    # At first, the nodes run as after the installation of this version, before their restart. A coordinator of 0.2.0
+    # needs its restart at once: it starts its children as `python -m quiesce`, which is only the client now.
+    upgrade = Upgrade(field, rng, without_restart(last, this, directory / "workers"), last)
     with field:
         try:
             print(f"from {last.name} to this version, back, and up again", flush=True)

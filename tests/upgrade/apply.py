@@ -11,7 +11,9 @@ from typing import TextIO
 
 from nodes.state import ReplicatedState
 from nodes.store.engine import FAMILIES
-from nodes.store.keys import get_prefix_end
+
+# Above all keys. This file imports only names that each version has.
+_KEYS_END = b"\xff" * 18
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +34,7 @@ def results(entries: list[Entry]) -> dict[str, object]:
         rows = {
             f"{family} {key.hex()}": value.hex()
             for family in FAMILIES
-            for key, value in state.store.engine.scan(family, b"", get_prefix_end(b""))
+            for key, value in state.store.engine.scan(family, b"", _KEYS_END)
         }
         state.close()
         return {"outcomes": outcomes, "rows": rows}

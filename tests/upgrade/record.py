@@ -63,7 +63,7 @@ def read_content(client: Client) -> dict[str, object]:
 
 
 def _run_command(*arguments: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "quiesce", *arguments], check=True, timeout=120)
+    subprocess.run([Path(sys.executable).with_name("quiesce"), *arguments], check=True, timeout=120)
 
 
 def back_up(cluster: Cluster) -> str:

@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms, format_rfc3339, format_size
-from quiesce_tools.cli.commands.doctor import DoctorReport, config_option, format_findings, run_all_checks
+from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_tools.cli.options import cluster_option, coordinator_option
 from quiesce_tools.cli.output import Output, pass_output
 

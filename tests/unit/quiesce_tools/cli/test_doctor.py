@@ -30,9 +30,9 @@ from quiesce.v1.node_pb2 import (
 from quiesce.v1.policy_pb2 import Policy, PolicyDrill, PolicySpec
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_tools.cli.commands.doctor import format_findings
 from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Problem, Severity, cluster, host, run_checks
 from quiesce_tools.cli.doctor.cluster import CLUSTER_CHECKS, ClockOffset, ClusterView
+from quiesce_tools.cli.doctor.command import format_findings
 from quiesce_tools.cli.doctor.host import (
     HOST_CHECKS,
     HostedDaemon,
