@@ -155,6 +155,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
         server = RpcServer(config.listen)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = CallerCache(client.users).find_caller
+            repositories.list_authority_fingerprints = server.authorizer.list_authority_fingerprints
         backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=locate_repository), server.grpc)
         drills = make_drills(config, client, repositories, leadership.check_is_leader)
         scheduler = Scheduler(jobs=jobs, drills=drills, policies=policies, clock=clock_ms, locate=locate_repository)

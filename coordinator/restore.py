@@ -7,13 +7,20 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from quiesce.client import AsyncAdmin
-from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError
+from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     Member,
+    NodeStatus,
+    RestoreExclusions,
     RestoreNodeRequest,
+    RestorePlan,
     RestoreProgress,
 )
+from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 STATUS_TIMEOUT_S = 5.0
 
@@ -34,8 +41,8 @@ def check_members(members: Sequence[Member]) -> None:
             raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
 
 
-async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -> None:
-    """Check that every member waits for a restore, before any of them is changed.
+async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -> list[NodeStatus]:
+    """Check that every member waits for a restore, before any of them is changed. Return their statuses.
 
     Raises:
         NotAwaitingRestore: a node holds data.
@@ -43,18 +50,43 @@ async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -
         Unavailable: a node does not answer.
     """
 
-    async def check_member(member: Member) -> str:
+    async def check_member(member: Member) -> NodeStatus:
         status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
         if status.serving != SERVING_STATE_AWAITING_RESTORE:
             raise NotAwaitingRestore(node_id=status.node_id, address=member.address)
         if status.node_id != member.node_id:
             detail = f"the node at {member.address} has the id {status.node_id}, not {member.node_id}"
             raise InvalidRequest(detail=detail)
-        return status.cluster_name
+        return status
 
-    names = await asyncio.gather(*(check_member(member) for member in members))
+    statuses = await asyncio.gather(*(check_member(member) for member in members))
+    names = [status.cluster_name for status in statuses]
     if len(set(names)) > 1:
         raise InvalidRequest(detail=f"all nodes need the same cluster_id in their configuration, not {names}")
+    return statuses
+
+
+def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: Sequence[NodeStatus]) -> RestorePlan:
+    """Decide whether the waiting nodes load the users. All of them do, or none: replicas must be equal.
+
+    Raises:
+        StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
+    """
+    staging = request.staging or any(status.staging for status in statuses)
+    for status in statuses:
+        if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
+            raise StagingSharesAuthority(node_id=status.node_id, cluster=Lineage.from_manifest(manifest).name)
+    outdated_id = next((status.node_id for status in statuses if status.supported_level < FULL_STATE_LEVEL), 0)
+    with_users = manifest.user_table is not None and not (staging or request.exclusions.users or outdated_id)
+    return RestorePlan(with_users=with_users, staging=staging, outdated_node_id=outdated_id)
+
+
+def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) -> RestoreExclusions:
+    """Return what the nodes leave out. A damaged user table does not stop a restore that needs no users."""
+    exclusions = request.exclusions
+    return RestoreExclusions(
+        databases=exclusions.databases, indexes=exclusions.indexes, users=exclusions.users or plan.staging
+    )
 
 
 async def restore_cluster(

@@ -60,6 +60,7 @@ class NodeConfig:
     backup_priority: int
     nobackup: bool
     await_restore: bool
+    staging: bool
     # None: no TLS and no users.
     certificates: Path | None
     insecure: bool
@@ -140,6 +141,7 @@ KEYS = (
         "Backups prefer the node with the highest priority.", rare=True),
     ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
     ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
+    ConfigKey("staging", parse_boolean, False, "Every restore into this node is one with --staging.", FLAG, rare=True),
     *SECURITY_KEYS,
     *LOG_KEYS,
     ConfigKey("tick", make_duration_parser(10, 10_000), "50ms", "Length of a tick of the consensus clock.",

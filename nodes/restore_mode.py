@@ -17,6 +17,7 @@ import structlog
 
 from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
+from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
 from nodes.service.requests import Context, start_rejecting_server
 from nodes.service.serving import GateState
@@ -26,6 +27,7 @@ from quiesce.errors import AwaitingRestore, DirectoryInUse, InvalidConfiguration
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.server.access import Authorizer
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -49,6 +51,8 @@ async def serve_until_restored(
         load=_build_snapshot_loader(config, data),
         cluster_name=config.cluster_name,
         started_ms=clock_ms(),
+        staging=config.staging,
+        authorizer=server.authorizer,
     )
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, AwaitingRestore(node_id=config.node_id))
@@ -88,6 +92,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
             on_progress,
             exclusions=request.exclusions,
             cluster_name=config.cluster_name,
+            with_users=request.with_users,
         )
 
     return load_snapshot
@@ -100,6 +105,8 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         load: loads a snapshot; runs in a thread.
         started_ms: Unix milliseconds, for the history.
         cluster_name: the configured name of the new cluster; empty: it keeps the name in the snapshot.
+        staging: the node belongs to a staging cluster, and never loads users.
+        authorizer: of the node's server; None: it has no certificates.
     """
 
     def __init__(
@@ -112,6 +119,8 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         load: LoadSnapshot,
         started_ms: int,
         cluster_name: str = "",
+        staging: bool = False,
+        authorizer: Authorizer | None = None,
     ) -> None:
         self.restored: asyncio.Future[NodeIdentity] = asyncio.get_running_loop().create_future()
         self._node_id = node_id
@@ -121,6 +130,8 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self._load = load
         self._started_ms = started_ms
         self._cluster_name = cluster_name
+        self._staging = staging
+        self._authorizer = authorizer
         self._loading = False
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
@@ -135,6 +146,9 @@ class RestoringService(node_pb2_grpc.NodeServicer):
             serving=node_pb2.SERVING_STATE_AWAITING_RESTORE,
             version=self._version,
             history=[change],
+            supported_level=LEVEL,
+            staging=self._staging,
+            authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
         )
 
     async def Restore(
@@ -142,6 +156,8 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
         identity = parse_restore_identity(self._node_id, request)
+        if self._staging and request.with_users:
+            raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
         if self._loading or self.restored.done():
             raise DirectoryInUse(path=self._data, lock="another restore")
         self._loading = True

@@ -190,7 +190,11 @@ class UnknownUser(NotApplied, status=Status.NOT_FOUND):
 
 
 class UnknownToken(NotApplied, status=Status.NOT_FOUND):
-    """User `{user}` has no token `{token}`, or several that begin so. `quiesce users --output wide` lists them."""
+    """User `{user}` has no token `{token}`, or several that begin so. `quiesce tokens` lists them."""
+
+
+class UnknownTokenId(NotApplied, status=Status.NOT_FOUND):
+    """{count} tokens that you may revoke have an id that begins with `{token}`. `quiesce tokens` lists them."""
 
 
 class UserExists(NotApplied, status=Status.ALREADY_EXISTS):
@@ -566,6 +570,12 @@ class NoCheckpoint(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class NotAwaitingRestore(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Node {node_id} at {address} already holds data. A snapshot can be restored into new nodes only."""
+
+
+class StagingSharesAuthority(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Node {node_id} trusts the certificate authority of cluster {cluster}, so each cluster would accept the
+    certificates of the other. Give staging its own: `quiesce init` with --from-kit and --staging creates one.
+    """
 
 
 class AwaitingRestore(NotApplied, status=Status.UNAVAILABLE, retryable=True):

@@ -149,6 +149,8 @@ class Repositories:
         self._status_slots = asyncio.Semaphore(MAX_THREADS // 2)
         # Called after an administrator has accepted a repository.
         self.on_accepted: Callable[[], None] = lambda: None
+        # Returns the certificate authorities that the cluster trusts, for the manifests.
+        self.list_authority_fingerprints: Callable[[], list[str]] = list
 
     async def check_writable(self, location: str, *, create: bool = True) -> None:
         """Check that a repository is the known one and is writable. The cluster remembers a new repository.
@@ -259,6 +261,7 @@ class Repositories:
                     policy=origin.policy,
                     manual_run=origin.manual_run,
                     policies=policies,
+                    authority_fingerprints=self.list_authority_fingerprints(),
                 )
             )
 

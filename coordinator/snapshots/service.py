@@ -15,7 +15,13 @@ import grpc.aio
 from coordinator.backup.lineage import LineageChecker
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.repositories.access import Repositories, require_snapshot_id
-from coordinator.restore import check_awaiting_restore, check_members, restore_cluster
+from coordinator.restore import (
+    build_node_exclusions,
+    check_awaiting_restore,
+    check_members,
+    plan_restore,
+    restore_cluster,
+)
 from coordinator.retention.planning import SnapshotDecision
 from coordinator.retention.pruner import Pruner
 from coordinator.state.runs import ProgressFeed
@@ -38,6 +44,7 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
     unpin_snapshot,
 )
+from quiesce_core.repository.restore_check import check_restorable
 from quiesce_core.server.access import require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.snapshot import Manifest
@@ -141,10 +148,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Restore a snapshot into new nodes."""
-        location = self._locate(request.repository)
-        check_members(request.members)
-        # Resolve `latest` once, because every node must load the same snapshot.
-        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        location, manifest, plan = await self._plan_restore(request)
+        exclusions = build_node_exclusions(request, plan)
         node_request = node_pb2.RestoreNodeRequest(
             repository=self._repositories.known_repositories.add_profile(location),
             protection=await self._repositories.read_protection(location),
@@ -152,7 +157,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             cluster_id=generate_cluster_id(),
             members=request.members,
             # Even an empty message would be an unknown field for a node of version 0.2.0.
-            exclusions=request.exclusions if request.exclusions.ByteSize() else None,
+            exclusions=exclusions if exclusions.ByteSize() else None,
+            with_users=plan.with_users,
         )
         snapshot_pin = self._repositories.pin_temporarily(
             location, node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
@@ -161,14 +167,35 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             snapshot_pin,
             self._connect([to_client_address(member.address) for member in request.members]) as nodes,
         ):
-            await check_awaiting_restore(nodes, request.members)
             self.running_restores += 1
             try:
                 async with contextlib.aclosing(restore_cluster(nodes, node_request, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
                     async for progress in progresses:
+                        progress.plan.CopyFrom(plan)
                         yield progress
             finally:
                 self.running_restores -= 1
+
+    async def PlanRestore(self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context) -> node_pb2.RestorePlan:
+        """Check the nodes and the snapshot of a restore, and change nothing."""
+        location, manifest, plan = await self._plan_restore(request)
+        exclusions = build_node_exclusions(request, plan)
+        await self._threads.run_with_repository(
+            location, lambda repository: check_restorable(repository, manifest, exclusions)
+        )
+        return plan
+
+    async def _plan_restore(
+        self, request: snapshot_pb2.RestoreSnapshotRequest
+    ) -> tuple[str, Manifest, node_pb2.RestorePlan]:
+        """Check that all members wait. Return the location of the repository, the snapshot, and the plan."""
+        location = self._locate(request.repository)
+        check_members(request.members)
+        # Resolve `latest` once, because every node must load the same snapshot.
+        manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        async with self._connect([to_client_address(member.address) for member in request.members]) as nodes:
+            statuses = await check_awaiting_restore(nodes, request.members)
+        return location, manifest, plan_restore(request, manifest, statuses)
 
     async def ConfirmNewHistory(
         self, request: snapshot_pb2.ConfirmNewHistoryRequest, context: Context

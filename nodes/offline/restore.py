@@ -4,7 +4,8 @@ Every byte is checked while it is loaded. Then the store is read back, and its c
 See docs/formats/snapshot.md, "Restore".
 
 The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
-`system` is not part of a snapshot: it describes the old cluster, its jobs and its leader.
+`system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
+table, and only if the caller asks for them.
 """
 
 from __future__ import annotations
@@ -34,7 +35,6 @@ from quiesce.errors import (
     DatabaseNotRestored,
     DirectoryNotEmpty,
     IndexNotRestored,
-    InvalidRequest,
     QuiesceError,
     UnknownRecordCluster,
     build_disk_error,
@@ -47,6 +47,7 @@ from quiesce_core.base.durable_files import sync_directory, sync_path
 from quiesce_core.repository import Repository, SegmentReader, open_repository, storage
 from quiesce_core.repository.reader import read_checked_table
 from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.system import (
     POLICY,
@@ -98,12 +99,14 @@ def restore_node(
     *,
     exclusions: RestoreExclusions | None = None,
     cluster_name: str = "",
+    with_users: bool = False,
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
     The caller holds the lock of the directory. `snapshot_id` may be `latest`. `progress` is called after every segment,
     and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
     After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
+    Without `with_users`, the users of the snapshot are checked, but not loaded.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
@@ -125,7 +128,9 @@ def restore_node(
             with pin_while_reading(
                 opened_repository, manifest.snapshot_id, f"node {node_id} loads it", on_pin_failure=_warn_unpinned
             ):
-                report = load_store(data, opened_repository, manifest, node_id, progress, exclusions)
+                report = load_store(
+                    data, opened_repository, manifest, node_id, progress, exclusions, with_users=with_users
+                )
             write_log_and_identity(data, manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
             # Leave the directory empty, without the marker of an unfinished attempt.
@@ -148,6 +153,8 @@ def load_store(
     node_id: int,
     progress: Callable[[RestoreProgress], None] | None,
     exclusions: RestoreExclusions | None,
+    *,
+    with_users: bool,
 ) -> RestoreReport:
     """Build the store in a new directory, read it back, and compare its content id.
 
@@ -156,8 +163,12 @@ def load_store(
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
     load = SnapshotLoad(repository, manifest, progress, exclusions)
     load.progress.node_id = node_id
+    # A drill loads no users, but must notice if a restore could not.
+    snapshot_accounts = read_restored_accounts(repository, manifest, load.progress.exclusions)
+    accounts = snapshot_accounts if with_users else []
     loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1)
     try:
+        loader.add_accounts(accounts)
         load.run(loader)
         if manifest.policies is not None or manifest.repositories:
             # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
@@ -174,6 +185,8 @@ def load_store(
         loader.close()
     # Read the store in the same way as for a backup.
     with CheckpointReader(loader.directory) as reader:
+        if reader.list_accounts() != accounts:
+            raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
         actual_id, expected_id = (
             compute_store_content_id(reader, load.report_check_progress),
             load.compute_expected_content_id(),
@@ -224,7 +237,7 @@ class SnapshotLoad:
 
     Raises:
         DamagedObject: the page table is missing or damaged.
-        InvalidRequest: an exclusion names a database that is not in the snapshot.
+        InvalidRequest: an exclusion names a database or an index that is not in the snapshot.
     """
 
     def __init__(
@@ -239,9 +252,7 @@ class SnapshotLoad:
         self._table = read_checked_table(repository, manifest)
         self._exclusions = exclusions = exclusions or RestoreExclusions()
         names = [database.name for database in self._table.databases]
-        for name in (*exclusions.databases, *(index.partition("/")[0] for index in exclusions.indexes)):
-            if name not in names:
-                raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database `{name}` to leave out")
+        check_exclusions(repository, manifest, self._table, exclusions)
         # The rows that the restored store must have, by the number of their database.
         self._rows: dict[int, list[SegmentRow]] = {
             number: [] for number, name in enumerate(names) if name not in exclusions.databases
@@ -263,7 +274,6 @@ class SnapshotLoad:
 
         Raises:
             DamagedObject: an object is missing or damaged. The loaded data is useless then.
-            InvalidRequest: an exclusion names an index that is not in the snapshot.
         """
         for number in self._rows:
             try:
@@ -330,9 +340,6 @@ class SnapshotLoad:
         names = {name.removeprefix(prefix) for name in self._exclusions.indexes if name.startswith(prefix)}
         if not names:
             return
-        if unknown := names - {index.name for index in database.indexes}:
-            detail = f"snapshot {self._manifest.snapshot_id} has no index `{prefix}{min(unknown)}` to leave out"
-            raise InvalidRequest(detail=detail)
         allocation = get_id_allocation(database)
         database.allocation.next_cluster = allocation.next_cluster
         database.allocation.next_index = allocation.next_index
@@ -454,7 +461,8 @@ def restore_cluster(
     """Create a new cluster in `directory`: `node-<id>` for each member, and last the file that `quiesce up` reads.
 
     The snapshot is loaded and verified once. Its store is then copied to the other nodes, which takes a fraction of the
-    time of a load. The files are copies, not hard links: one bad sector must damage one replica only.
+    time of a load. The files are copies, not hard links: one bad sector must damage one replica only. The cluster
+    gets the users of the snapshot, unless `exclusions` names them.
 
     Raises:
         DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.
@@ -499,6 +507,7 @@ def _restore_nodes(
         progress,
         exclusions=exclusions,
         cluster_name=new_cluster.cluster_name,
+        with_users=True,
     )
     identity = require_identity(first_node_data.path)
     report_progress = progress or (lambda _: None)
@@ -513,11 +522,26 @@ def _restore_nodes(
     return report
 
 
-def _prepare_directory(directory: Path) -> None:
-    names = {entry.name for entry in directory.iterdir()} - _IGNORED_FILES
+def check_restore_directory(directory: Path) -> None:
+    """Check that a directory is missing, empty, or left by an unfinished restore.
+
+    Raises:
+        DirectoryNotEmpty: it has other files.
+        DiskFailed: it cannot be read.
+    """
+    try:
+        names = {entry.name for entry in directory.iterdir()} - _IGNORED_FILES
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise build_disk_error("restore", directory, error) from error
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
     if names and (_UNFINISHED_MARKER not in names or CLUSTER_FILE in names):
         raise DirectoryNotEmpty(path=directory)
+
+
+def _prepare_directory(directory: Path) -> None:
+    check_restore_directory(directory)
     (directory / _UNFINISHED_MARKER).touch()
     sync_directory(directory)
     _remove_node_directories(directory)

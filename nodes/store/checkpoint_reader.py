@@ -14,7 +14,7 @@ from nodes.store.metadata import read_state_and_definitions
 from quiesce.errors import DamagedStore
 from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.peer_pb2 import Membership
+from quiesce.v1.peer_pb2 import Account, Membership
 from quiesce_core._native import next_segment
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
@@ -62,6 +62,10 @@ class SnapshotReader:
     def has_checksums(self) -> bool:
         """Whether the rolling checksums cover all records."""
         return self._state.has_checksums
+
+    def list_accounts(self) -> list[Account]:
+        """Return the accounts at that entry, sorted by name. They must not be changed."""
+        return [account for _, account in sorted(self._state.accounts.items())]
 
     def has_diverged(self, node_id: int) -> bool:
         """Return whether a backup before that entry has found a node to differ from the majority."""

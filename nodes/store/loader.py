@@ -21,6 +21,7 @@ from nodes.store.store import Store
 from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
 from quiesce.v1.database_pb2 import Database, IndexDefinition
+from quiesce.v1.peer_pb2 import Account
 from quiesce_core.base import durable_files
 from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
 
@@ -64,6 +65,7 @@ class StoreLoader:
         # The values of the allocation keys, by database.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
+        self._accounts: list[Account] = []
         self._pages: set[bytes] = set()
         self._table_number = 0
 
@@ -88,6 +90,10 @@ class StoreLoader:
             cluster.ClearField("records")
         self._databases[message.id] = DatabaseSchema(message)
         return message.id
+
+    def add_accounts(self, accounts: Iterable[Account]) -> None:
+        """Add users with their passwords and tokens."""
+        self._accounts += accounts
 
     def load_records(self, database_id: int, cluster: int, parts: Iterable[StoredRecords]) -> int:
         """Load records, as keys and values of the store, in the order of their keys. Return their number.
@@ -165,6 +171,8 @@ class StoreLoader:
                 batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
         for database_id, allocation in self._allocations.items():
             batch[keys.allocation_key(database_id)] = allocation
+        for account in self._accounts:
+            batch[keys.ACCOUNT_PREFIX + account.user.name.encode()] = account.SerializeToString(deterministic=True)
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
         batch[keys.CLOCK] = bytes(8)
         batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")

@@ -21,6 +21,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, storage
 from quiesce_core.repository.garbage import StoredPack, put_pack
+from quiesce_core.repository.users import put_user_table
 from quiesce_core.snapshot import (
     DatabaseSummary,
     Manifest,
@@ -96,7 +97,10 @@ class SnapshotBuilder:
         manifest = self._build_manifest(
             request, table, TableSummary(table_digest, table_size, len(table.rows)), started_ms
         )
-        return replace(manifest, source=self._build_source_state(databases))
+        user_table = None
+        if manifest.complete:
+            user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
+        return replace(manifest, source=self._build_source_state(databases), user_table=user_table)
 
     def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [

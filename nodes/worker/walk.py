@@ -20,6 +20,7 @@ from nodes.worker.messages import SnapshotCounts
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
 from quiesce.errors import DamagedStore, UnknownDatabase
 from quiesce.v1.database_pb2 import Database
+from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.snapshot import (
@@ -299,6 +300,9 @@ class SnapshotSource(Protocol):
     @property
     def has_checksums(self) -> bool:
         """Whether the rolling checksums cover all records."""
+
+    def list_accounts(self) -> list[Account]:
+        """Return the accounts of all users."""
 
     def list_databases(self) -> list[Database]:
         """Return the databases, without `system`."""

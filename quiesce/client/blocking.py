@@ -374,6 +374,7 @@ class Snapshots(CoordinatorClient[AsyncSnapshots]):
     accept_repository = make_blocking_method(AsyncSnapshots.accept_repository)
     verify = make_blocking_iterator(AsyncSnapshots.verify)
     restore = make_blocking_iterator(AsyncSnapshots.restore)
+    plan_restore = make_blocking_method(AsyncSnapshots.plan_restore)
     delete = make_blocking_method(AsyncSnapshots.delete)
     pin = make_blocking_method(AsyncSnapshots.pin)
     unpin = make_blocking_method(AsyncSnapshots.unpin)

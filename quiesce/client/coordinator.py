@@ -54,7 +54,7 @@ from quiesce.v1.backup_pb2 import (
     JobProgress,
 )
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
-from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestoreProgress
+from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.retention_pb2 import (
     ApplyRetentionResponse,
@@ -402,25 +402,31 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         *,
         repository: str = "",
         exclusions: RestoreExclusions | None = None,
+        staging: bool = False,
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into nodes that were started for a restore. They form a new cluster.
 
-        `members` contains the address of each node by its id. `exclusions` names databases and indexes to leave out.
+        `members` contains the address of each node by its id. `exclusions` names what to leave out. With `staging`,
+        the users are left out, and nodes that trust a certificate authority of the snapshot's cluster are refused.
         """
-        if not isinstance(members, Mapping):
-            raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
-        request = arguments.build_message(
-            snapshot_pb2.RestoreSnapshotRequest,
-            repository=repository,
-            snapshot_id=snapshot_id,
-            members=[
-                arguments.build_message(Member, node_id=node_id, address=address)
-                for node_id, address in members.items()
-            ],
-            exclusions=exclusions,
-        )
+        request = _build_restore_request(snapshot_id, members, repository, exclusions, staging=staging)
         return self._stream_with_failover(
             lambda stub: stub.Restore, request, "the restore", idempotency=Idempotency.NOT_IDEMPOTENT
+        )
+
+    async def plan_restore(
+        self,
+        snapshot_id: str,
+        members: Mapping[int, str],
+        *,
+        repository: str = "",
+        exclusions: RestoreExclusions | None = None,
+        staging: bool = False,
+    ) -> RestorePlan:
+        """Make the checks of `restore` that read no records, and return its plan. This changes nothing."""
+        request = _build_restore_request(snapshot_id, members, repository, exclusions, staging=staging)
+        return await self._call_with_failover(
+            lambda stub: stub.PlanRestore, request, "planning the restore", idempotency=Idempotency.IDEMPOTENT
         )
 
     async def confirm_new_history(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
@@ -762,3 +768,25 @@ class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStu
         """
         request = ExportRequest(database=database, plain=plain)
         return self._open_stream(lambda stub: stub.Export, request, "the export")
+
+
+def _build_restore_request(
+    snapshot_id: str,
+    members: Mapping[int, str],
+    repository: str,
+    exclusions: RestoreExclusions | None,
+    *,
+    staging: bool,
+) -> snapshot_pb2.RestoreSnapshotRequest:
+    if not isinstance(members, Mapping):
+        raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
+    return arguments.build_message(
+        snapshot_pb2.RestoreSnapshotRequest,
+        repository=repository,
+        snapshot_id=snapshot_id,
+        members=[
+            arguments.build_message(Member, node_id=node_id, address=address) for node_id, address in members.items()
+        ],
+        exclusions=exclusions,
+        staging=staging,
+    )

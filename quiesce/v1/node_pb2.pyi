@@ -147,6 +147,8 @@ class NodeStatus(_message.Message):
     ALLOWS_SOFT_DRAIN_FIELD_NUMBER: _builtins.int
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
     HAS_CHECKSUMS_FIELD_NUMBER: _builtins.int
+    STAGING_FIELD_NUMBER: _builtins.int
+    AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -177,6 +179,8 @@ class NodeStatus(_message.Message):
     """The level of the cluster allows `soft` in a DrainRequest."""
     has_checksums: _builtins.bool
     """The rolling checksums cover all records. Until then, each backup reads all records."""
+    staging: _builtins.bool
+    """Only while the node waits for a restore: it is configured for a staging cluster."""
     @_builtins.property
     def lease(self) -> Global___ReplicaLease: ...
     @_builtins.property
@@ -194,6 +198,10 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Members that a backup found to differ from the majority, ascending. They serve no reads: their state is DRAINED."""
+
+    @_builtins.property
+    def authority_fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only while the node waits for a restore: the certificate authorities that it trusts, as in a manifest."""
 
     def __init__(
         self,
@@ -225,10 +233,12 @@ class NodeStatus(_message.Message):
         allows_soft_drain: _builtins.bool = ...,
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
         has_checksums: _builtins.bool = ...,
+        staging: _builtins.bool = ...,
+        authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1090,10 +1100,13 @@ class RestoreNodeRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
+    WITH_USERS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
     """The id of the new cluster."""
+    with_users: _builtins.bool
+    """Load the users of the snapshot. All members must get the same value. Without it, the node only checks them."""
     @_builtins.property
     def protection(self) -> Global___RepositoryProtection:
         """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
@@ -1111,10 +1124,11 @@ class RestoreNodeRequest(_message.Message):
         cluster_id: _builtins.str = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         exclusions: Global___RestoreExclusions | None = ...,
+        with_users: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1128,6 +1142,9 @@ class RestoreExclusions(_message.Message):
 
     DATABASES_FIELD_NUMBER: _builtins.int
     INDEXES_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    users: _builtins.bool
+    """Users, roles and tokens."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1139,14 +1156,45 @@ class RestoreExclusions(_message.Message):
         *,
         databases: _abc.Iterable[_builtins.str] | None = ...,
         indexes: _abc.Iterable[_builtins.str] | None = ...,
+        users: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreExclusions: _TypeAlias = RestoreExclusions  # noqa: Y015
+
+@_typing.final
+class RestorePlan(_message.Message):
+    """What a restore into waiting nodes does about users."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WITH_USERS_FIELD_NUMBER: _builtins.int
+    STAGING_FIELD_NUMBER: _builtins.int
+    OUTDATED_NODE_ID_FIELD_NUMBER: _builtins.int
+    with_users: _builtins.bool
+    """The new cluster gets the users of the snapshot."""
+    staging: _builtins.bool
+    """The request or the configuration of a node asks for a staging cluster."""
+    outdated_node_id: _builtins.int
+    """A node of version 0.2.0 or earlier; 0: none. It cannot load users, so no node does."""
+    def __init__(
+        self,
+        *,
+        with_users: _builtins.bool = ...,
+        staging: _builtins.bool = ...,
+        outdated_node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outdated_node_id", b"outdated_node_id", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestorePlan: _TypeAlias = RestorePlan  # noqa: Y015
 
 @_typing.final
 class RestoreProgress(_message.Message):
@@ -1162,6 +1210,7 @@ class RestoreProgress(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     RECORDS_CHECKED_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1174,6 +1223,10 @@ class RestoreProgress(_message.Message):
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions:
         """What the node leaves out. Version 0.2.0 ignores the exclusions of a request, and does not set this."""
+
+    @_builtins.property
+    def plan(self) -> Global___RestorePlan:
+        """Set by the coordinator. Missing: it has version 0.2.0 or earlier, and restores no users."""
 
     def __init__(
         self,
@@ -1188,10 +1241,11 @@ class RestoreProgress(_message.Message):
         step: Global___RestoreStep.ValueType = ...,
         records_checked: _builtins.int = ...,
         exclusions: Global___RestoreExclusions | None = ...,
+        plan: Global___RestorePlan | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "plan", b"plan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "plan", b"plan", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

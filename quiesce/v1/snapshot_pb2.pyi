@@ -421,8 +421,13 @@ class RestoreSnapshotRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
+    STAGING_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
+    staging: _builtins.bool
+    """Leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster. Version 0.2.0
+    ignores this. It has no PlanRestore either, so call that first.
+    """
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""
@@ -436,10 +441,11 @@ class RestoreSnapshotRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         members: _abc.Iterable[_node_pb2.Member] | None = ...,
         exclusions: _node_pb2.RestoreExclusions | None = ...,
+        staging: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

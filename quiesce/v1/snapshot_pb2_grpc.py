@@ -62,6 +62,11 @@ class SnapshotsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
                 _registered_method=True)
+        self.PlanRestore = channel.unary_unary(
+                '/quiesce.v1.Snapshots/PlanRestore',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.FromString,
+                _registered_method=True)
         self.ConfirmNewHistory = channel.unary_unary(
                 '/quiesce.v1.Snapshots/ConfirmNewHistory',
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewHistoryRequest.SerializeToString,
@@ -137,6 +142,13 @@ class SnapshotsServicer:
 
     def Restore(self, request, context):
         """Restores a snapshot into nodes that wait for a restore. They form a new cluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanRestore(self, request, context):
+        """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,6 +235,11 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.SerializeToString,
+            ),
+            'PlanRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanRestore,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.SerializeToString,
             ),
             'ConfirmNewHistory': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfirmNewHistory,
@@ -380,6 +397,33 @@ class Snapshots:
             '/quiesce.v1.Snapshots/Restore',
             quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Snapshots/PlanRestore',
+            quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.RestorePlan.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,8 @@ class SnapshotsStub:
     """Reads and checks every object of a snapshot."""
     Restore: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
+    """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
     ConfirmNewHistory: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]
     """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
     repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
@@ -92,6 +94,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Reads and checks every object of a snapshot."""
     Restore: _aio.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
+    """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
     ConfirmNewHistory: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewHistoryRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
     """Confirms that the cluster is a new beginning. Its backups are refused with HISTORY_CONFLICT as long as the
     repository has snapshots of its name from another history, and this is not confirmed. No snapshot is changed.
@@ -156,6 +160,14 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
         """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+
+    @_abc_1.abstractmethod
+    def PlanRestore(
+        self,
+        request: _snapshot_pb2.RestoreSnapshotRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.RestorePlan, _abc.Awaitable[_node_pb2.RestorePlan]]:
+        """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
 
     @_abc_1.abstractmethod
     def ConfirmNewHistory(

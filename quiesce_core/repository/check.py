@@ -25,6 +25,7 @@ from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.reader import read_checked_table
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.containers import (
     MAX_PACK_BYTES,
     MalformedObject,
@@ -33,6 +34,7 @@ from quiesce_core.snapshot.containers import (
     compute_digest,
     decompress,
 )
+from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, SegmentRow
 
 
@@ -73,7 +75,7 @@ def check_repository(
     now_ms: int,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> CheckReport:
-    """Check all manifests and page tables, the lengths of all packs, and the content of some packs.
+    """Check all manifests and tables, the lengths of all packs, and the content of some packs.
 
     Args:
         repository: the repository.
@@ -96,6 +98,7 @@ def check_repository(
             damages.append(
                 ObjectDamage(storage.format_table_name(manifest.table.digest), error, [manifest.snapshot_id])
             )
+    damages += _check_user_tables(repository, manifests)
     for pack, size in needed_sizes.items():
         if pack not in stored_packs or stored_packs[pack].size != size:
             detail = f"it has {stored_packs[pack].size} bytes, not {size}" if pack in stored_packs else "it is missing"
@@ -145,6 +148,19 @@ def check_repository(
         read_bytes=read_bytes,
         damages=damages,
     )
+
+
+def _check_user_tables(repository: Repository, manifests: list[Manifest]) -> Iterator[ObjectDamage]:
+    # Snapshots share a user table as long as no user changes.
+    needed_by: defaultdict[str, list[Manifest]] = defaultdict(list)
+    for manifest in manifests:
+        if manifest.user_table is not None:
+            needed_by[storage.format_user_table_name(manifest.user_table.digest)].append(manifest)
+    for name, snapshots in needed_by.items():
+        try:
+            read_user_table(repository, snapshots[0])
+        except DamagedObject as error:
+            yield ObjectDamage(name, error, [snapshot.snapshot_id for snapshot in snapshots])
 
 
 def _select_next_packs(pack_sizes: dict[str, int], cursors: MarkerStore[CheckCursor], min_bytes: float) -> list[str]:
@@ -225,7 +241,7 @@ def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
 
 
 def _fetch_intact_object(source: Repository, name: str) -> bytes | None:
-    """Return an undamaged copy of a pack or a page table, or None."""
+    """Return an undamaged copy of a pack or a table, or None."""
     try:
         data = source.objects.get(name, max(MAX_PACK_BYTES, MAX_TABLE_BYTES))
     except (FileNotFoundError, DamagedObject):

@@ -1,12 +1,15 @@
 """Copies snapshots from one repository to another. Only missing objects are transferred.
 
-Both repositories keep their own keys: an object is decrypted after it was read, and encrypted again for the target.
+Both repositories keep their own keys: an object is decrypted after it was read, and encrypted again for the target. A
+plain target does not get the user table.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+
+from msgspec.structs import replace
 
 from quiesce.errors import CopyLessProtected, DamagedObject, RepositoryMissing, SnapshotObjectGone, UnknownSnapshot
 from quiesce.text import clock_ms
@@ -15,7 +18,7 @@ from quiesce_core.repository import markers, storage
 from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.repository.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.repository import Repository, list_snapshot_objects, open_repository
+from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
@@ -75,8 +78,9 @@ def copy_snapshot(
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
     snapshot_id, manifest_damaged = manifest.snapshot_id, False
+    manifest = target.adapt_manifest(manifest)
     try:
-        if encode_manifest(target.read_manifest(snapshot_id)) == encode_manifest(manifest):
+        if _is_same_snapshot(target.read_manifest(snapshot_id), manifest):
             _copy_drills(source, target, snapshot_id)
             return False
     except UnknownSnapshot:
@@ -107,6 +111,11 @@ def copy_snapshot(
     return True
 
 
+def _is_same_snapshot(first: Manifest, second: Manifest) -> bool:
+    # One of them may have come through a plain repository.
+    return encode_manifest(replace(first, user_table=None)) == encode_manifest(replace(second, user_table=None))
+
+
 def _copy_objects(
     source: Repository,
     target: Repository,
@@ -117,10 +126,8 @@ def _copy_objects(
 ) -> None:
     target_pack_sizes, total = target.list_pack_sizes(), len(manifest.packs) + 1
     damaged_names = markers.read_damaged_objects(target.objects)
-    table_name = storage.format_table_name(manifest.table.digest)
-    target.put_content_addressed(
-        table_name, source.get_verified(table_name, manifest.table.digest, manifest.table.size)
-    )
+    for name, table in list_snapshot_tables(manifest).items():
+        target.put_content_addressed(name, source.get_verified(name, table.digest, table.size))
     for done, pack in enumerate(manifest.packs, 1):
         writer_lease.renew_if_due()
         name = storage.format_pack_name(pack.digest)

@@ -16,6 +16,7 @@ from quiesce.v1.record_pb2 import Record, ScanResponse
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository import storage
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress
 from quiesce_core.snapshot.manifest import Manifest
@@ -205,6 +206,7 @@ def verify_snapshot(
     """
     manifest = repository.find_snapshot(snapshot_id)
     table = read_checked_table(repository, manifest)
+    read_user_table(repository, manifest)
     reader = SegmentReader(repository, manifest, table)
     # Read in the order of the packs, so that each pack is read only once.
     rows = sorted(table.rows, key=lambda row: (row.pack, row.offset))

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
@@ -45,6 +47,8 @@ from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_s
 from quiesce_core.snapshot.manifest import (
     LATEST,
     Manifest,
+    TableSummary,
+    UserTableSummary,
     decode_manifest,
     encode_manifest,
     encode_withdrawal,
@@ -252,7 +256,15 @@ class Repository:
             raise self.build_damage_error(name, error) from error
         if manifest.snapshot_id != snapshot_id:
             raise self.build_damage_error(name, f"it is the manifest of snapshot {manifest.snapshot_id}")
-        return manifest, data
+        return self.adapt_manifest(manifest), data
+
+    def adapt_manifest(self, manifest: Manifest) -> Manifest:
+        """Return a manifest as it is valid in this repository: a plain one has no user table.
+
+        Anyone who can write to a plain repository can forge its manifests. That must not create users in a restore, or
+        make a repair fetch the user table from an encrypted copy.
+        """
+        return manifest if self.encrypted else replace(manifest, user_table=None)
 
     def find_snapshot(self, snapshot_id: str, cluster_id: str = "") -> Manifest:
         """Return the manifest of a snapshot.
@@ -420,10 +432,17 @@ class Repository:
 
 def list_snapshot_objects(manifest: Manifest) -> list[str]:
     """Return the names of all objects that a snapshot needs, without its manifest."""
-    return [
-        storage.format_table_name(manifest.table.digest),
-        *(storage.format_pack_name(pack.digest) for pack in manifest.packs),
-    ]
+    return [*list_snapshot_tables(manifest), *(storage.format_pack_name(pack.digest) for pack in manifest.packs)]
+
+
+def list_snapshot_tables(manifest: Manifest) -> dict[str, TableSummary | UserTableSummary]:
+    """Return the page table of a snapshot, and its user table if it has one, by the names of their objects."""
+    tables: dict[str, TableSummary | UserTableSummary] = {
+        storage.format_table_name(manifest.table.digest): manifest.table
+    }
+    if manifest.user_table is not None:
+        tables[storage.format_user_table_name(manifest.user_table.digest)] = manifest.user_table
+    return tables
 
 
 def publish_snapshot(repository: Repository, manifest: Manifest, now_ms: int) -> None:
@@ -473,12 +492,12 @@ def find_unusable_object(repository: Repository, manifest: Manifest) -> str | No
 
 def find_missing_object(repository: Repository, manifest: Manifest, pack_sizes: dict[str, int]) -> str | None:
     """Return an object of a snapshot that is missing or has a wrong length. `pack_sizes` covers all packs."""
-    table_name = storage.format_table_name(manifest.table.digest)
-    try:
-        if repository.objects.get_size(table_name) != manifest.table.size:
-            return table_name
-    except FileNotFoundError:
-        return table_name
+    for name, table in list_snapshot_tables(manifest).items():
+        try:
+            if repository.objects.get_size(name) != table.size:
+                return name
+        except FileNotFoundError:
+            return name
     return next(
         (storage.format_pack_name(pack.digest) for pack in manifest.packs if pack_sizes.get(pack.digest) != pack.size),
         None,

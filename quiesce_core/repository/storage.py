@@ -455,6 +455,7 @@ DAMAGED = "damaged"
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"
+_USER_TABLE_SUFFIX = ".users"
 _DRILL_SUFFIX = ".drill"
 
 
@@ -466,6 +467,11 @@ def format_pack_name(digest: str) -> str:
 def format_table_name(digest: str) -> str:
     """Return the name of a page table."""
     return f"{TABLES}/{digest[:2]}/{digest}{_TABLE_SUFFIX}"
+
+
+def format_user_table_name(digest: str) -> str:
+    """Return the name of a user table."""
+    return f"{TABLES}/{digest[:2]}/{digest}{_USER_TABLE_SUFFIX}"
 
 
 def format_manifest_name(snapshot_id: str) -> str:
@@ -499,6 +505,7 @@ def parse_drill_snapshot_id(name: str) -> str | None:
 
 
 def parse_content_digest(name: str) -> str | None:
-    """Return the digest in the name of a pack or of a page table, None for any other name."""
+    """Return the digest in the name of a pack or of a table, None for any other name."""
     digest = name.rpartition("/")[2].partition(".")[0]
-    return digest if name in (format_pack_name(digest), format_table_name(digest)) else None
+    names = format_pack_name(digest), format_table_name(digest), format_user_table_name(digest)
+    return digest if name in names else None

@@ -247,6 +247,13 @@ class Authorizer:
         self._token_cache: dict[str, tuple[Caller, float]] = {}
         self.streams: set[UserStream] = set()
 
+    def list_authority_fingerprints(self) -> list[str]:
+        """Return the fingerprints of the authorities whose certificates have all rights here."""
+        # Imported here, because the library takes time to load.
+        from quiesce_core.server.signed_tokens import compute_authority_fingerprints
+
+        return compute_authority_fingerprints(self._authorities())
+
     async def reauthorize_streams(self) -> None:
         """End the streams whose callers have lost the right to them, until cancelled. A stream may last for hours."""
         while True:

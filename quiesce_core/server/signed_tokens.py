@@ -7,6 +7,7 @@ no secret besides their certificates, and can call each other while the cluster 
 from __future__ import annotations
 
 import base64
+import hashlib
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 import jwt
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from quiesce.errors import FileUnusable, NotAuthenticated, QuiesceError
 from quiesce.rpc.tls import DNS_NAME
@@ -73,6 +74,15 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     name = str(names[0].value) if names else "daemon"
     return name, min(claims["exp"] + _LEEWAY_S, certificate.not_valid_after_utc.timestamp())
+
+
+def compute_authority_fingerprints(authorities: bytes) -> list[str]:
+    """Return the SHA-256 of the public key of each certificate, sorted. A renewed certificate keeps its fingerprint."""
+    keys = (
+        certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        for certificate in x509.load_pem_x509_certificates(authorities)
+    )
+    return sorted({hashlib.sha256(key).hexdigest() for key in keys})
 
 
 def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:

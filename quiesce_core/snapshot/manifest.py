@@ -90,6 +90,15 @@ class TableSummary(msgspec.Struct, frozen=True):
     rows: Count
 
 
+class UserTableSummary(msgspec.Struct, frozen=True):
+    """The object with the users, and the numbers of users and tokens in it. Its name is the BLAKE3-256 of its bytes."""
+
+    digest: Digest
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_TABLE_BYTES)]
+    user_count: Count
+    token_count: Count
+
+
 class PackSummary(msgspec.Struct, frozen=True):
     """A pack to which the page table refers. Its name is the BLAKE3-256 of its bytes."""
 
@@ -193,6 +202,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     abandoned_snapshots: list[Name] = []
     # What the cluster remembers about its repositories. A restored cluster remembers the same.
     repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
+    # None: the repository is plain, the backup selected databases, or a version before 0.3.0 took part.
+    user_table: UserTableSummary | None = None
+    # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
+    authority_fingerprints: list[Digest] = []
     format: int = FORMAT_VERSION
 
     def contains_databases_of(self, other: Manifest) -> bool:

@@ -7,7 +7,6 @@ from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # No snapshot has this state. The format page uses the same keys.
 NEVER_INCLUDED = {
-    "users": "users, with their passwords and tokens. Create them again: quiesce users create",
     "audit": "the audit log",
     "sessions": "client sessions. Clients connect again",
     "cluster": "members, lease, level and log time. The new cluster has its own",
@@ -19,6 +18,11 @@ def describe_omissions(manifest: Manifest) -> list[str]:
     """Return what this snapshot lacks in addition to NEVER_INCLUDED, as one text for each item."""
     source = manifest.source
     texts = []
+    if manifest.user_table is None:
+        texts.append(
+            "users, with their passwords and tokens. Only a snapshot of all databases in an encrypted repository has "
+            "them, from version 0.3.0 on. Create them again: quiesce users create"
+        )
     if source is None:
         texts.append("indexes that were being built or had failed, if any. Version 0.2.0 did not record their names")
     else:

@@ -44,6 +44,7 @@ _COMMANDS = {
     "login": ("users:login", "Log in to a cluster with users, or log out."),
     "logout": ("users:logout", "Log in to a cluster with users, or log out."),
     "users": ("users:users_group", "Manage users, their roles and tokens."),
+    "tokens": ("tokens:tokens_group", "Manage users, their roles and tokens."),
     "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
     "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
     "health": ("health:check_health", "Check whether a node or a coordinator serves."),

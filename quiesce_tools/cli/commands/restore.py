@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import ExitStack
+from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import click
 
 from quiesce.addresses import format_members, parse_members
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, InvalidRequest, Unavailable
-from quiesce.text import escape_to_single_line, format_amount, format_protection
-from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress
+from quiesce.text import format_amount, format_protection
+from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce_core.base.paths import build_as_of_address
-from quiesce_core.snapshot import Manifest, decode_manifest
+from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.manifest import PolicyDocument
-from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -30,6 +31,7 @@ from quiesce_tools.cli.options import (
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
 from quiesce_tools.json_forms import protection_to_json
 
 _LOGIN_CHECK_HINT = (
@@ -96,6 +98,9 @@ _LOGIN_CHECK_HINT = (
     metavar="DB/INDEX",
     help="Leave out this index of a database. Repeatable.",
 )
+@click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
+@click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
+@click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
 @coordinator_option
 @pass_output
 def restore_snapshot(
@@ -112,6 +117,9 @@ def restore_snapshot(
     members: tuple[str, ...],
     excluded_databases: tuple[str, ...],
     excluded_indexes: tuple[str, ...],
+    without_users: bool,
+    staging: bool,
+    dry_run: bool,
 ) -> None:
     """Restore SNAPSHOT, or the `latest` one of all databases, into a new cluster.
 
@@ -130,14 +138,13 @@ def restore_snapshot(
         repository = build_as_of_address(repository, as_of)
     if any("/" not in index for index in excluded_indexes):
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
-    exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes)
+    exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
+    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run)
     if data is not None and repository is not None:
-        _restore_into_directories(
-            output, snapshot_id, cluster_id, repository, data, count, host, first_port, exclusions
-        )
+        _restore_into_directories(output, snapshot_id, cluster_id, repository, data, count, host, first_port, options)
     else:
         _restore_into_waiting_nodes(
-            output, snapshot_id, cluster_id, repository or "", coordinator, _parse_member_options(members), exclusions
+            output, snapshot_id, cluster_id, repository or "", coordinator, _parse_member_options(members), options
         )
 
 
@@ -157,17 +164,18 @@ def _restore_into_directories(
     node_count: int,
     host: str,
     first_port: int,
-    exclusions: RestoreExclusions,
+    options: RestoreOptions,
 ) -> None:
     from nodes.data_directory import require_identity
     from nodes.offline.cluster_layout import build_layout
-    from nodes.offline.restore import restore_cluster
+    from nodes.offline.restore import check_restore_directory, restore_cluster
     from quiesce_core.repository import open_repository
+    from quiesce_core.repository.restore_check import check_restorable
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
     opened_repository = open_repository(repository)
-    manifest = opened_repository.find_snapshot(snapshot_id, cluster_id)
+    manifest, protection = opened_repository.find_snapshot(snapshot_id, cluster_id), opened_repository.protection
     # The new cluster gets its own repository, because the old one may hold the last good copy.
     layout = build_layout(
         data,
@@ -177,41 +185,48 @@ def _restore_into_directories(
         repository="",
         name=Lineage.from_manifest(manifest).name,
     )
-    with ExitStack() as stack:
-        bars = StagedProgress(output, stack)
-        report = restore_cluster(
-            data,
-            opened_repository,
-            manifest.snapshot_id,
-            layout,
-            lambda progress: show_restore_progress(bars, progress, node_count=node_count),
-            exclusions=exclusions,
-        )
+    # Staging needs nothing else: `quiesce up` creates a certificate authority for each directory.
+    exclusions = RestoreExclusions(users=options.staging)
+    exclusions.MergeFrom(options.exclusions)
+    plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
+    summary = RestoreSummary(manifest, options, plan)
     result_json = {
-        "snapshot_id": report.manifest.snapshot_id,
-        "content_id": report.manifest.content_id,
-        "cluster_id": require_identity(data / "node-1").cluster_id,
+        **summary.to_json(),
         "cluster_name": layout.cluster_name,
-        "index": report.index,
-        "term": report.term,
-        "records": report.records,
         "data": str(data),
         "members": {str(node): address for node, address in layout.members.items()},
         "coordinator": layout.coordinator,
-        "policies": _list_policy_names(report.manifest.policies),
-        "left_out": _list_omissions(report.manifest, exclusions),
-        **protection_to_json(opened_repository.protection.to_message()),
+        **protection_to_json(protection.to_message()),
     }
-    text = (
-        f"Restored snapshot {report.manifest.snapshot_id}: {format_amount(report.records, 'records')}, read back and "
-        f"compared.\nCluster {layout.cluster_name} of {format_amount(node_count, 'nodes')} created in {data}.\n"
-        f"Start it: quiesce up --data {data}\n"
-        f"{_format_restored_policies(report.manifest.policies)}\n"
-        f"{_format_omissions(report.manifest, exclusions)}\n"
-        f"Protection of the repository: "
-        f"{format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days)}."
-    )
-    output.print_result(result_json, text)
+    new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
+    if options.dry_run:
+        check_restore_directory(data)
+        check_restorable(opened_repository, manifest, exclusions)
+        lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
+    else:
+        with ExitStack() as stack:
+            bars = StagedProgress(output, stack)
+            report = restore_cluster(
+                data,
+                opened_repository,
+                manifest.snapshot_id,
+                layout,
+                lambda progress: show_restore_progress(bars, progress, node_count=node_count),
+                exclusions=exclusions,
+            )
+        new_id = require_identity(data / "node-1").cluster_id
+        result_json |= {"cluster_id": new_id, "index": report.index, "term": report.term}
+        lines = [
+            f"{summary.format_headline()}, read back and compared.",
+            f"{new_cluster} created in {data}.",
+            f"Start it: quiesce up --data {data}",
+        ]
+    lines += [
+        f"It gets a new certificate authority, and backs up to {layout.repository}.",
+        *summary.format_lines(),
+        f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}.",
+    ]
+    output.print_result(result_json, "\n".join(lines))
 
 
 def _restore_into_waiting_nodes(
@@ -221,79 +236,54 @@ def _restore_into_waiting_nodes(
     repository: str,
     coordinator: str,
     members: dict[int, str],
-    exclusions: RestoreExclusions,
+    options: RestoreOptions,
 ) -> None:
     from quiesce.client import Snapshots
 
-    latest: dict[int, RestoreProgress] = {}
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots, ExitStack() as stack:
-        bars = StagedProgress(output, stack)
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
         try:
             details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
         except (DeadlineExceeded, Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)
             raise
-        summary, manifest = details.summary, decode_manifest(details.manifest)
-        policies, requested = manifest.policies, exclusions if exclusions.ByteSize() else None
-        for progress in snapshots.restore(summary.id, members, repository=repository, exclusions=requested):
-            latest[progress.node_id] = progress
-            show_restore_progress(
-                bars,
-                min(
-                    latest.values(),
-                    key=lambda node_progress: (
-                        node_progress.step,
-                        node_progress.pages_done,
-                        node_progress.records_checked,
-                    ),
-                ),
-            )
-    if any(progress.exclusions != exclusions for progress in latest.values()):
+        manifest, plan = decode_manifest(details.manifest), RestorePlan()
+        arguments: dict[str, Any] = {
+            "repository": repository,
+            "exclusions": options.exclusions if options.exclusions.ByteSize() else None,
+            "staging": options.staging,
+        }
+        if options.dry_run or options.staging:
+            # A coordinator of version 0.2.0 would ignore `staging`. It refuses this call.
+            plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
+        if not options.dry_run:
+            progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
+            plan = _follow_node_restore(output, progresses, options.exclusions)
+    summary = RestoreSummary(manifest, options, plan)
+    result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}
+    lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
+    if plan.staging and not manifest.authority_fingerprints:
+        lines.append(
+            "The snapshot names no certificate authority. Check that staging does not trust the old cluster's."
+        )
+    if details.summary.HasField("protection"):
+        result_json |= protection_to_json(details.summary.protection)
+        lines.append(f"Protection of the repository: {format_snapshot_protection(details.summary)}.")
+    output.print_result(result_json, "\n".join(lines))
+
+
+def _follow_node_restore(
+    output: Output, progresses: Iterable[RestoreProgress], exclusions: RestoreExclusions
+) -> RestorePlan:
+    """Show the progress of the slowest node until all are done. Return the plan that the coordinator has followed."""
+    latest: dict[int, RestoreProgress] = {}
+    plan = RestorePlan()
+    with ExitStack() as stack:
+        bars = StagedProgress(output, stack)
+        for progress in progresses:
+            latest[progress.node_id], plan = progress, progress.plan
+            show_restore_progress(bars, min(latest.values(), key=attrgetter("step", "pages_done", "records_checked")))
+    get_excluded_parts = attrgetter("databases", "indexes")
+    if any(get_excluded_parts(progress.exclusions) != get_excluded_parts(exclusions) for progress in latest.values()):
         detail = "the coordinator or a node is too old for --without-database and --without-index"
         raise InvalidRequest(detail=f"{detail}, and has restored the whole snapshot. Upgrade it, and restore again")
-    records = max((progress.records for progress in latest.values()), default=0)
-    result_json = {
-        "snapshot_id": summary.id,
-        "records": records,
-        "members": {str(node_id): address for node_id, address in members.items()},
-    }
-    result_json |= {"policies": _list_policy_names(policies), "left_out": _list_omissions(manifest, exclusions)}
-    text = (
-        f"Restored snapshot {summary.id}: {format_amount(records, 'records')} on each of {format_members(members)}.\n"
-        f"{_format_restored_policies(policies)}\n{_format_omissions(manifest, exclusions)}"
-    )
-    if summary.HasField("protection"):
-        result_json |= protection_to_json(summary.protection)
-        text += f"\nProtection of the repository: {format_snapshot_protection(summary)}."
-    output.print_result(result_json, text)
-
-
-def _list_omissions(manifest: Manifest, exclusions: RestoreExclusions) -> list[str]:
-    """Return one text for each part of the old cluster's state that the new cluster lacks."""
-    return [
-        *(f"database `{name}` (--without-database)" for name in exclusions.databases),
-        *(f"index `{name}` (--without-index)" for name in exclusions.indexes),
-        *(() if manifest.complete else ("other databases of the old cluster: the backup had selected these",)),
-        *describe_omissions(manifest),
-        *NEVER_INCLUDED.values(),
-    ]
-
-
-def _format_omissions(manifest: Manifest, exclusions: RestoreExclusions) -> str:
-    return "\n  ".join(("Left out:", *map(escape_to_single_line, _list_omissions(manifest, exclusions))))
-
-
-def _list_policy_names(policies: list[PolicyDocument] | None) -> list[str]:
-    return [policy.name for policy in policies or []]
-
-
-def _format_restored_policies(policies: list[PolicyDocument] | None) -> str:
-    """Return a text about the policies of the old cluster."""
-    if policies is None:
-        return "The snapshot does not contain the policies of the old cluster. Create them again."
-    if not policies:
-        return "The old cluster had no policies."
-    return (
-        f"Policies restored, and paused: {', '.join(_list_policy_names(policies))}.\n"
-        "Check their repositories, then resume each policy: quiesce policies resume NAME"
-    )
+    return plan

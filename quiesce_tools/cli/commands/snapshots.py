@@ -58,6 +58,7 @@ from quiesce_tools.cli.options import (
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
+from quiesce_tools.cli.restore_summary import format_user_counts
 from quiesce_tools.json_forms import fields_to_json, summary_to_json
 
 # The number of databases that a table names for each snapshot.
@@ -207,7 +208,10 @@ def show_snapshot(output: Output, snapshot_id: str, cluster_id: str, repository:
     summary, manifest_json = _read_summary_and_manifest(snapshot_id, cluster_id, repository, coordinator)
     lines = build_snapshot_properties(summary)
     lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest_json["replica_content_ids"])
-    lines["Left out"] = "; ".join(describe_omissions(msgspec.convert(manifest_json, Manifest)))
+    manifest = msgspec.convert(manifest_json, Manifest)
+    if manifest.user_table is not None:
+        lines["Users"] = format_user_counts(manifest.user_table)
+    lines["Left out"] = "; ".join(describe_omissions(manifest))
     try:
         impact = manifest_json["impact"] or {}
         if "drained" in impact:

@@ -237,7 +237,8 @@ async def _announce_when_ready(
 async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
     """Put the addresses, and the token of an administrator, into the user's context for this cluster.
 
-    Return the name of the context. If the administrator is new, also return its name and password.
+    Return the name of the context. If the administrator is new, also return its name and password. If the users of a
+    restored cluster include no administrator of that name, also return the command to log in.
     """
     port, nodes = layout.coordinator.rpartition(":")[2], ",".join(layout.members.values())
     name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
@@ -252,10 +253,10 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
                 await client.users.create(_ADMIN_USER, password=access["password"], roles=[ROLE_ADMIN])
                 token_ids_by_user[_ADMIN_USER] = set()
             token = previous.token if previous is not None else ""
-            if (
-                not any(hash_token(token) in tokens for tokens in token_ids_by_user.values())
-                and _ADMIN_USER in token_ids_by_user
-            ):
+            has_valid_token = any(hash_token(token) in tokens for tokens in token_ids_by_user.values())
+            if not has_valid_token and _ADMIN_USER not in token_ids_by_user:
+                access["login"] = f"quiesce login NAME --context {name}"
+            elif not has_valid_token:
                 token = (
                     await client.users.create_token(_ADMIN_USER, description=f"quiesce up, {get_os_user_name()}")
                 ).token
@@ -273,6 +274,8 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
     if "password" in access:
         lines += [f"The password of its administrator `{access['user']}`, shown only now: {access['password']}", ""]
+    if "login" in access:
+        lines += [f"It has users, but none is called `{_ADMIN_USER}`. Log in as one of them: {access['login']}", ""]
     lines.append("Next, in another terminal:")
     # This applies to one terminal. The current context may be another cluster, and others may be using it.
     if _resolve_current_addresses("cluster") != (nodes := ",".join(layout.members.values())):

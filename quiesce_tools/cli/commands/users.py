@@ -228,6 +228,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     $ quiesce users token shop --description "web server"
 
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
+    `quiesce tokens` lists and revokes tokens.
     """
     with Client(cluster, timeout_s=TIMEOUT_S) as client:
         created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
@@ -236,7 +237,8 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
 
 @users_group.command("revoke", cls=MutatingCommand)
 @click.argument("name")
-@click.option("--token", "token_id", default="", metavar="ID", help="Only the token whose id begins so.")
+# For scripts of version 0.2.0. `quiesce tokens revoke` replaces it.
+@click.option("--token", "token_id", default="", hidden=True)
 @cluster_option
 @pass_output
 def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> None:
@@ -244,7 +246,7 @@ def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> Non
 
     $ quiesce users revoke shop
 
-    `quiesce users --output wide` lists the tokens.
+    `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
     with Client(cluster, timeout_s=TIMEOUT_S) as client:
         client.users.revoke_tokens(name, token_id)

@@ -358,7 +358,8 @@ def check_repositories(view: ClusterView) -> Iterator[Problem]:
     for status in view.repositories:
         if not status.error_reason:
             protection = format_protection(status.actual.encrypted, status.actual.lock_days)
-            yield Problem(Severity.OK, f"Repository {status.name} is {protection}", "")
+            remark = "" if status.actual.encrypted else ". Its snapshots contain no users"
+            yield Problem(Severity.OK, f"Repository {status.name} is {protection}{remark}", "")
             continue
         error = build_error_from_reason(status.error_reason, dict(status.error_fields))
         if isinstance(error, RepositoryMissing) and not status.expected.id:

@@ -24,7 +24,7 @@ def new_replica(directory: Path, level: int = LEVEL) -> Replica:
     return replica
 
 
-def back_up(replica: Replica, repository: Repository, snapshot_id: str) -> Manifest:
+def back_up(replica: Replica, repository: Repository, snapshot_id: str, databases: tuple[str, ...] = ()) -> Manifest:
     """Publish a snapshot of a replica. Earlier snapshots in the repository are its base."""
     checkpoint = replica.directory / "backed-up"
     replica.state.store.create_checkpoint(checkpoint)
@@ -35,7 +35,9 @@ def back_up(replica: Replica, repository: Repository, snapshot_id: str) -> Manif
             repository, "c1", position, [database.name for database in reader.list_databases()], print
         )
         maker = SnapshotBuilder(reader, repository, known, Throttle(0), lambda _: None)
-        manifest = maker.run(SnapshotRequest(snapshot_id, "c1", 1, position), started_ms=position.time_ms + index)
+        manifest = maker.run(
+            SnapshotRequest(snapshot_id, "c1", 1, position, databases), started_ms=position.time_ms + index
+        )
     shutil.rmtree(checkpoint)
     repository.publish_manifest(manifest)
     return manifest

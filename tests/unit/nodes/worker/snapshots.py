@@ -23,7 +23,7 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
-from quiesce.v1.peer_pb2 import ComputeChecksums
+from quiesce.v1.peer_pb2 import Account, ComputeChecksums
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
@@ -97,6 +97,9 @@ class MemoryStore:
         return list(self.definitions)
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> list[tuple[int, bytes]]:
+        return []
+
+    def list_accounts(self) -> list[Account]:
         return []
 
     def read_tallies(self, database: Database) -> dict[int, RecordTally]:

@@ -1,0 +1,115 @@
+"""quiesce tokens: lists the tokens of programs and log-ins, and revokes single ones."""
+
+from __future__ import annotations
+
+import click
+
+from quiesce.client import Client
+from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
+from quiesce.text import clock_ms, escape_to_single_line, format_time
+from quiesce.v1.access_pb2 import TokenInfo, User
+from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import fields_to_json
+
+_SHOWN_ID_CHARACTERS = 12
+# A shorter id is probably a mistake, and could match a token by chance.
+_MIN_ID_CHARACTERS = 8
+
+_user_option = click.option("--user", "user_name", default="", metavar="NAME", help="Only the tokens of this user.")
+
+
+@click.group(name="tokens", invoke_without_command=True)
+@_user_option
+@cluster_option
+@click.pass_context
+def tokens_group(ctx: click.Context, user_name: str, cluster: str) -> None:
+    """List tokens, and revoke single ones. Without a subcommand: list.
+
+    $ quiesce tokens
+
+    An administrator manages the tokens of all users. Other users manage their own. `quiesce users token` creates one.
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_tokens, user_name=user_name, cluster=cluster)
+
+
+@tokens_group.command("list")
+@_user_option
+@cluster_option
+@pass_output
+def list_tokens(output: Output, user_name: str, cluster: str) -> None:
+    """List the tokens. The cluster does not know their secrets.
+
+    $ quiesce tokens list --user shop
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
+    rows = [
+        [
+            token.id[:_SHOWN_ID_CHARACTERS],
+            name,
+            format_time(token.created_ms),
+            _format_expiry(token),
+            escape_to_single_line(token.description),
+        ]
+        for name, token in tokens
+    ]
+    tokens_json = [
+        {"user": name, **fields_to_json(token, "id", "description", "created_ms", "expires_ms")}
+        for name, token in tokens
+    ]
+    output.print_table(("id", "user", "created", "expires", "description"), rows, {"tokens": tokens_json})
+
+
+@tokens_group.command("revoke", cls=MutatingCommand)
+@click.argument("token_id", metavar="ID")
+@cluster_option
+@pass_output
+def revoke_token(output: Output, token_id: str, cluster: str) -> None:
+    """End one token. The other tokens of its user stay valid.
+
+    $ quiesce tokens revoke 3fa9c1d2e8b0
+
+    `quiesce tokens` shows the ids. `quiesce users revoke` ends all tokens of a user.
+    """
+    if not len(token_id) >= _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
+        # The message must not repeat the argument: it may be the secret.
+        raise click.UsageError(f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce tokens` shows it.")
+    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+        matches = [
+            (user.name, token.id)
+            for user in _fetch_users(client, "")
+            for token in user.tokens
+            if token.id.startswith(token_id)
+        ]
+        if len(matches) != 1:
+            raise UnknownTokenId(token=token_id, count=len(matches))
+        [(name, full_id)] = matches
+        client.users.revoke_tokens(name, full_id)
+    output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
+
+
+def _fetch_users(client: Client, user_name: str) -> list[User]:
+    """Return the users whose tokens the caller may manage, or the one with this name.
+
+    Raises:
+        UnknownUser: no user has the name.
+        NotAllowed: the caller asks for another user, and lacks the right.
+    """
+    try:
+        users = client.users.list()
+    except NotAllowed:
+        users = [client.users.who_am_i()]
+        if user_name not in ("", users[0].name):
+            raise
+    selected_users = [user for user in users if user_name in ("", user.name)]
+    if user_name and not selected_users:
+        raise UnknownUser(user=user_name)
+    return selected_users
+
+
+def _format_expiry(token: TokenInfo) -> str:
+    if not token.expires_ms:
+        return "never"
+    return format_time(token.expires_ms) if token.expires_ms > clock_ms() else "expired"

@@ -1,0 +1,136 @@
+"""What `quiesce restore` reports: the parts of the old cluster that come back, and those that do not."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from quiesce.text import escape_to_single_line, format_amount, format_time
+from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan
+from quiesce_core.snapshot.manifest import DatabaseSummary, Manifest, UserTableSummary
+from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOptions:
+    """The options that apply to a restore into directories and to one into waiting nodes."""
+
+    exclusions: RestoreExclusions
+    staging: bool
+    dry_run: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreSummary:
+    """The result of a restore, or of its dry run."""
+
+    manifest: Manifest
+    options: RestoreOptions
+    plan: RestorePlan
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields for `--output json`. `users` and `tokens` are counts, or None if they are left out."""
+        user_table = self._get_user_table()
+        return {
+            "snapshot_id": self.manifest.snapshot_id,
+            "content_id": self.manifest.content_id,
+            "dry_run": self.options.dry_run,
+            "staging": self.plan.staging,
+            "records": self._count_records(),
+            "databases": [database.name for database in self._list_databases()],
+            "users": user_table.user_count if user_table else None,
+            "tokens": user_table.token_count if user_table else None,
+            "policies": self._list_policy_names(),
+            "left_out": self._list_omissions(),
+            "warnings": self._list_warnings(),
+        }
+
+    def format_headline(self) -> str:
+        """Return the beginning of the first sentence, without a full stop."""
+        action = "Dry run, nothing was written. Would restore" if self.options.dry_run else "Restored"
+        return f"{action} snapshot {self.manifest.snapshot_id}: {format_amount(self._count_records(), 'records')}"
+
+    def format_lines(self) -> list[str]:
+        """Return the lists of what comes back and what does not, and the warnings."""
+        restored_parts = [
+            f"database `{database.name}`: {format_amount(database.records, 'records')}"
+            for database in self._list_databases()
+        ]
+        if user_table := self._get_user_table():
+            restored_parts.append(f"{format_user_counts(user_table)}, with their roles and passwords")
+        return [
+            "To be restored:" if self.options.dry_run else "Restored:",
+            *(f"  {escape_to_single_line(text)}" for text in restored_parts or ["nothing"]),
+            self._format_policies(),
+            "Left out:",
+            *(f"  {escape_to_single_line(text)}" for text in self._list_omissions()),
+            *(f"Warning: {text}" for text in self._list_warnings()),
+        ]
+
+    def _get_user_table(self) -> UserTableSummary | None:
+        return self.manifest.user_table if self.plan.with_users else None
+
+    def _list_databases(self) -> list[DatabaseSummary]:
+        excluded_names = self.options.exclusions.databases
+        return [database for database in self.manifest.databases if database.name not in excluded_names]
+
+    def _count_records(self) -> int:
+        return sum(database.records for database in self._list_databases())
+
+    def _list_policy_names(self) -> list[str]:
+        return [policy.name for policy in self.manifest.policies or []]
+
+    def _format_policies(self) -> str:
+        if self.manifest.policies is None:
+            return "The snapshot does not contain the policies of the old cluster. Create them again."
+        if not self.manifest.policies:
+            return "The old cluster had no policies."
+        names = escape_to_single_line(", ".join(self._list_policy_names()))
+        if self.options.dry_run:
+            return f"Policies to be restored, and paused: {names}."
+        return (
+            f"Policies restored, and paused: {names}.\n"
+            "Check their repositories, then resume each policy: quiesce policies resume NAME"
+        )
+
+    def _list_omissions(self) -> list[str]:
+        exclusions = self.options.exclusions
+        texts = [f"database `{name}` (--without-database)" for name in exclusions.databases]
+        texts += [f"index `{name}` (--without-index)" for name in exclusions.indexes]
+        if not self.manifest.complete:
+            texts.append("other databases of the old cluster: the backup had selected these")
+        if self.manifest.user_table is not None and not self.plan.with_users:
+            texts.append(
+                f"users, with their passwords and tokens ({self._explain_missing_users()}). "
+                "Create new ones: quiesce users create"
+            )
+        return [
+            *texts,
+            *describe_omissions(self.manifest),
+            *NEVER_INCLUDED.values(),
+            "configuration files, certificates and keys",
+        ]
+
+    def _explain_missing_users(self) -> str:
+        if self.plan.staging:
+            return "staging"
+        if self.options.exclusions.users:
+            return "--without-users"
+        daemon = f"node {self.plan.outdated_node_id}" if self.plan.outdated_node_id else "the coordinator"
+        return f"{daemon} is older than version 0.3.0"
+
+    def _list_warnings(self) -> list[str]:
+        user_table = self._get_user_table()
+        if user_table is None or not user_table.user_count:
+            return []
+        warning = (
+            f"users are as they were at {format_time(self.manifest.log_position.time_ms)}. Later revocations are lost: "
+            "revoked tokens, old passwords, and deleted or locked users work again. "
+            "Check `quiesce users` and `quiesce tokens`."
+        )
+        return [warning]
+
+
+def format_user_counts(user_table: UserTableSummary) -> str:
+    """Return a text such as `2 users and 1 token`."""
+    return f"{format_amount(user_table.user_count, 'users')} and {format_amount(user_table.token_count, 'tokens')}"
