@@ -592,7 +592,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P18: LIKE finds records that OrientDB does not find",
         kill="pytest tests/unit/quiesce/sql/test_patterns.py",
         where="quiesce.sql.patterns:LikePattern.__init__",
-        changes={"in _LINE_TERMINATORS": 'in ""'},
+        changes={"_LINE_TERMINATORS": '""'},
     ),
     Mutant(
         "export-copies-invalid-keys",

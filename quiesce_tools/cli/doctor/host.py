@@ -30,8 +30,8 @@ from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_byt
 from quiesce_core.server.certificates import read_certificate_info
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
-from quiesce_tools.cli.commands.health import is_service_reachable
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning
+from quiesce_tools.cli.health_check import is_service_reachable
 from quiesce_tools.cli.options import DaemonCommand
 
 _CONNECT_TIMEOUT_S = 2.0
