@@ -504,7 +504,9 @@ class UnknownRepository(QuiesceError, status=Status.NOT_FOUND):
 
 
 class RepositoryLocked(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} is encrypted: {detail}. Set QUIESCE_KEY_FILE to a file that contains one of its keys."""
+    """Repository {repository} is encrypted: {detail}. Set QUIESCE_KEY_FILE to a file that contains one of its keys, or
+    to its recovery kit.
+    """
 
 
 class RepositoryNotEncrypted(RepositoryUnusable, status=Status.FAILED_PRECONDITION):

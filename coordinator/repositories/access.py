@@ -23,6 +23,7 @@ from quiesce.errors import (
     RepositoryUnusable,
     UnknownRepository,
 )
+from quiesce.rpc.tls import get_process_credentials, read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
@@ -35,6 +36,7 @@ from quiesce_core.repository.protection import (
     format_init_command,
     needs_encryption,
 )
+from quiesce_core.repository.recovery_kit import check_receipts
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.summary import DrillRecord, put_drill_record, summarise_all_snapshots, summarise_snapshots
 from quiesce_core.snapshot import Manifest, decode_manifest
@@ -188,9 +190,7 @@ class Repositories:
         try:
             try:
                 async with self._status_slots, asyncio.timeout(_STATUS_TIMEOUT_S):
-                    actual = await self._threads.run(
-                        location, lambda: self._open_repository(location, ANY_PROTECTION).protection
-                    )
+                    actual, kits = await self._threads.run(location, lambda: self._inspect_repository(location))
             except TimeoutError:
                 detail = f"it did not answer within {_STATUS_TIMEOUT_S:g} s"
                 raise RepositoryUnusable(repository=location, detail=detail) from None
@@ -207,11 +207,18 @@ class Repositories:
                     repository_address, expected._replace(lock_days=lock_days)
                 ) from None
             status.actual.CopyFrom(actual.to_message())
+            status.kits.CopyFrom(kits)
             check_protection(parse_repository_address(location), actual, expected)
         except QuiesceError as error:
             status.error_reason = error.reason()
             status.error_fields.update(error.fields)
         return status
+
+    def _inspect_repository(self, location: str) -> tuple[Protection, snapshot_pb2.KitReceipts]:
+        """Return the protection of a repository, and whether its recovery kits are current."""
+        repository, credentials = self._open_repository(location, ANY_PROTECTION), get_process_credentials()
+        trusted_certificates = read_file(credentials.authority) if credentials else b""
+        return repository.protection, check_receipts(repository, location, trusted_certificates)
 
     async def accept_repository(self, location: str, actual: Protection) -> None:
         """Make the cluster remember the repository that is at an address now.

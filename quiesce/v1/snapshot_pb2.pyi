@@ -102,6 +102,7 @@ class RepositoryStatus(_message.Message):
     ACTUAL_FIELD_NUMBER: _builtins.int
     ERROR_REASON_FIELD_NUMBER: _builtins.int
     ERROR_FIELDS_FIELD_NUMBER: _builtins.int
+    KITS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
     error_reason: _builtins.str
@@ -116,6 +117,10 @@ class RepositoryStatus(_message.Message):
 
     @_builtins.property
     def error_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def kits(self) -> Global___KitReceipts:
+        """Missing if the coordinator cannot open the repository, or is older than 0.3.0."""
+
     def __init__(
         self,
         *,
@@ -125,14 +130,75 @@ class RepositoryStatus(_message.Message):
         actual: _node_pb2.RepositoryProtection | None = ...,
         error_reason: _builtins.str = ...,
         error_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        kits: Global___KitReceipts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "expected", b"expected"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "expected", b"expected", "kits", b"kits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "address", b"address", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "address", b"address", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "kits", b"kits", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RepositoryStatus: _TypeAlias = RepositoryStatus  # noqa: Y015
+
+@_typing.final
+class KitReceipts(_message.Message):
+    """The recovery kits that contain a repository: the latest one of each cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECEIPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___KitReceiptStatus]: ...
+    def __init__(
+        self,
+        *,
+        receipts: _abc.Iterable[Global___KitReceiptStatus] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["receipts", b"receipts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KitReceipts: _TypeAlias = KitReceipts  # noqa: Y015
+
+@_typing.final
+class KitReceiptStatus(_message.Message):
+    """Whether a recovery kit is current. The coordinator knows only its receipt, which contains no secret."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILE_FIELD_NUMBER: _builtins.int
+    WRITTEN_MS_FIELD_NUMBER: _builtins.int
+    HAS_KEYS_FIELD_NUMBER: _builtins.int
+    HAS_ADDRESS_FIELD_NUMBER: _builtins.int
+    HAS_AUTHORITY_FIELD_NUMBER: _builtins.int
+    file: _builtins.str
+    """The path of the kit on the machine that wrote it. May be empty."""
+    written_ms: _builtins.int
+    """Unix milliseconds."""
+    has_keys: _builtins.bool
+    """The kit has all master keys, and none of its keys was removed."""
+    has_address: _builtins.bool
+    """The kit has the address that the coordinator uses."""
+    has_authority: _builtins.bool
+    """The kit has the certificate authorities of `quiesce certs` that the coordinator trusts, and no others."""
+    def __init__(
+        self,
+        *,
+        file: _builtins.str = ...,
+        written_ms: _builtins.int = ...,
+        has_keys: _builtins.bool = ...,
+        has_address: _builtins.bool = ...,
+        has_authority: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "has_address", b"has_address", "has_authority", b"has_authority", "has_keys", b"has_keys", "written_ms", b"written_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KitReceiptStatus: _TypeAlias = KitReceiptStatus  # noqa: Y015
 
 @_typing.final
 class AcceptRepositoryRequest(_message.Message):

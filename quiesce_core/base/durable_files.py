@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from quiesce.errors import build_disk_error
+from quiesce.errors import FileUnusable, build_disk_error
 
 
 def fsync(path: Path) -> None:
@@ -54,6 +54,30 @@ def write_durably(path: Path, content: bytes) -> None:
     except OSError as error:
         raise build_disk_error("writing", path, error) from error
     sync_directory(path.parent)
+
+
+def write_user_file(path: Path, content: bytes, *, secret: bool = False, replace: bool = False) -> None:
+    """Write a file for the user of a command, atomically and durably. Only the owner can read a secret.
+
+    Raises:
+        FileUnusable: it cannot be written, or it exists and `replace` is false.
+    """
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.part")
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not replace and path.exists():
+            raise FileUnusable(file=path, detail="it already exists")
+        temp_path.unlink(missing_ok=True)
+        with os.fdopen(
+            os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "wb"
+        ) as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        temp_path.replace(path)
+        fsync(path.parent)
+    except OSError as error:
+        raise FileUnusable(file=path, detail=error.strerror or error) from error
 
 
 def remove_tree(directory: Path) -> None:

@@ -14,7 +14,8 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
 
-from quiesce.errors import DamagedObject
+from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce_core.repository.protection import format_repair_command
 from quiesce_core.repository.storage import PACKS, TABLES, ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
@@ -32,14 +33,22 @@ class MasterKey(msgspec.Struct, frozen=True):
     id: bytes
     key: bytes
 
+    def __repr__(self) -> str:
+        return f"MasterKey({self.id.hex()})"
+
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The master keys, the oldest first, and the user's key and slot that gave access to them."""
+    """The master keys, the oldest first, and the user's key and slot that gave access to them.
+
+    `slot` is empty if they come from a recovery kit. `read_only` is set if the repository lacks its format file or a
+    current slot. The kit may be old, and then new objects would get a master key that a rotation has replaced.
+    """
 
     slot: str
     master_keys: tuple[MasterKey, ...]
     user_key: str = field(default="", repr=False)
+    read_only: bool = False
 
 
 class EncryptedStore:
@@ -83,10 +92,12 @@ class EncryptedStore:
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
         """Encrypt and store an object. Return False if the name is taken."""
+        self.refuse_if_read_only()
         return self.inner.put_if_absent(self.to_stored_name(name), self._encrypt(name, data))
 
     def replace(self, name: str, data: bytes) -> None:
         """Encrypt and store an object in the place of a damaged one."""
+        self.refuse_if_read_only()
         self.inner.replace(self.to_stored_name(name), self._encrypt(name, data))
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
@@ -121,6 +132,7 @@ class EncryptedStore:
 
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist."""
+        self.refuse_if_read_only()
         self.inner.delete(self.to_stored_name(name))
 
     def check_empty(self) -> None:
@@ -129,6 +141,7 @@ class EncryptedStore:
 
     def check_writable(self) -> None:
         """Write something and remove it."""
+        self.refuse_if_read_only()
         self.inner.check_writable()
 
     def remove_stale_temp_files(self, now_s: float) -> None:
@@ -138,6 +151,20 @@ class EncryptedStore:
     def abort_writes(self) -> None:
         """Remove what this process is writing."""
         self.inner.abort_writes()
+
+    def has_unknown_master_key(self, name: str) -> bool:
+        """Return whether an object is encrypted with a master key that the keyring lacks. It reads only the header."""
+        header = self.inner.get_range(self.to_stored_name(name), 0, len(_MAGIC) + ID_BYTES)
+        return header.startswith(_MAGIC) and header[len(_MAGIC) :] not in self._keys
+
+    def refuse_if_read_only(self) -> None:
+        """Raise RepositoryUnusable if a recovery kit has opened the repository only for reading."""
+        if self.keyring.read_only:
+            detail = (
+                "it can only be read, because `format.json` or the key objects for this recovery kit are missing. "
+                f"`{format_repair_command(self.location)}` puts them back"
+            )
+            raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _encrypt(self, name: str, data: bytes) -> bytes:
         salt = blake3(name.encode() + b"\0", key=_derive_subkey(self._newest_key.key, "salt")).update(data).digest()
@@ -163,6 +190,12 @@ class EncryptedStore:
         `last` is whether they include the last chunk of the object.
         """
         key = self._keys.get(header[len(_MAGIC) : len(_MAGIC) + ID_BYTES])
+        if key is None and header.startswith(_MAGIC) and not self.keyring.slot:
+            detail = (
+                "its master key is not in the recovery kit. If the keys were rotated after the kit was written, use a "
+                "newer kit, or restore an older snapshot by its id"
+            )
+            raise self._build_damage_error(name, detail)
         if not header.startswith(_MAGIC) or len(header) < _HEADER_BYTES or key is None or len(chunks) < _TAG_BYTES:
             raise self._build_damage_error(name, "it is not encrypted with a key of this repository")
         cipher = self._build_cipher(name, key, header[-_SALT_BYTES:])

@@ -72,12 +72,17 @@ def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] 
     return BucketStore(location)
 
 
+def encode_format_file(protection: Protection) -> bytes:
+    """Return the format file of a repository."""
+    options = {"encryption": ENCRYPTION if protection.encrypted else "", "lock_days": protection.lock_days}
+    set_options = {key: value for key, value in options.items() if value}
+    return seal_json({"format": _FORMAT_NAME, "version": 2 if set_options else 1, **set_options, "id": protection.id})
+
+
 def create_format_file(objects: ObjectStore, protection: Protection) -> bytes:
     """Write the format file of a new repository, and return the one that is there now."""
     objects.check_empty()
-    options = {"encryption": ENCRYPTION if protection.encrypted else "", "lock_days": protection.lock_days}
-    set_options = {key: value for key, value in options.items() if value}
-    data = seal_json({"format": _FORMAT_NAME, "version": 2 if set_options else 1, **set_options, "id": protection.id})
+    data = encode_format_file(protection)
     objects.put_if_absent(storage.FORMAT, data)
     if objects.put_if_absent(storage.FORMAT, data):
         # Some servers ignore the condition. Two writers could then destroy each other's objects.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import os
-import re
 import secrets
 import shlex
 import uuid
@@ -22,20 +21,31 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryLocked, RepositoryUnusable
-from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
+from quiesce_core.repository.key_files import (
+    KeyFile,
+    format_key,
+    is_passphrase,
+    iter_corrections,
+    list_passphrase_variants,
+    list_spellings,
+)
+from quiesce_core.repository.kit_file import KitRepository, RecoveryKit, parse_master_key
 from quiesce_core.repository.protection import (
     KEY_FILE_VARIABLE,
     PLAIN_VARIABLE,
     Protection,
     format_init_command,
+    format_repair_command,
     needs_encryption,
 )
-from quiesce_core.repository.storage import FORMAT, KEYS, ObjectStore
+from quiesce_core.repository.storage import FORMAT, KEYS, TABLES, ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 
-_GENERATED_KEY = re.compile(r"QK(-[A-Z2-7]{4}){8}")
+# The key that nodes and coordinators use, and the key that is kept outside of the cluster.
+CLUSTER_LABEL, RECOVERY_LABEL = "cluster", "recovery"
 _FORMAT = 1
 _MASTER_KEY_BYTES = 32
 _MIN_PASSPHRASE = 12
@@ -98,62 +108,102 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
 
 def generate_key() -> str:
     """Return a new random key of 160 bits, such as `QK-7RZK-…`. It can be printed and typed."""
-    text = base64.b32encode(secrets.token_bytes(20)).decode()
-    return "-".join(("QK", *(text[start : start + 4] for start in range(0, len(text), 4))))
+    return format_key(base64.b32encode(secrets.token_bytes(20)).decode())
 
 
-def read_configured_keys(repository: str) -> list[str]:
-    """Return the keys in the file that QUIESCE_KEY_FILE names, one in each line.
-
-    Raises:
-        RepositoryLocked: the variable is not set, or the file cannot be read or is empty.
-    """
-    path = os.environ.get(KEY_FILE_VARIABLE, "")
-    try:
-        lines = Path(path).read_text().splitlines() if path else []
-    except (OSError, ValueError) as error:
-        raise RepositoryLocked(repository=repository, detail=f"{path} cannot be read: {error}") from None
-    keys = [line.strip() for line in lines if line.strip()]
-    if not keys:
-        detail = f"the key file {path} is empty" if path else f"{KEY_FILE_VARIABLE} is not set"
-        raise RepositoryLocked(repository=repository, detail=detail)
-    return keys
-
-
-def unlock_keyring(objects: ObjectStore, repository_id: str, keys: Sequence[str]) -> Keyring:
+def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) -> Keyring:
     """Return the master keys of a repository.
+
+    If `keys/` gives fewer of them than a recovery kit has, the result has those of the kit, and is read-only.
 
     Raises:
         RepositoryLocked: no key opens the repository.
     """
+    if key_file.problem:
+        raise RepositoryLocked(repository=objects.location, detail=key_file.problem)
+    slots = read_key_slots(objects)
+    keyring = open_key_slots(objects, repository_id, slots, key_file.keys)
+    kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
+    if kit_repository and kit_repository.encrypted:
+        master_keys = decode_master_keys(kit_repository)
+        # Slots from before a rotation may have been put back, so that new snapshots use a master key that has leaked.
+        if keyring is None or keyring.master_keys[: len(master_keys)] != master_keys:
+            return Keyring("", master_keys, read_only=True)
+    if keyring is not None:
+        return keyring
+    if slots:
+        detail = find_typing_error(repository_id, slots, key_file.keys) or "no key in the file opens it"
+    else:
+        detail = (
+            f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. With the kit, "
+            f"`{format_repair_command(objects.location)}` puts them back"
+        )
+    raise RepositoryLocked(repository=objects.location, detail=detail)
+
+
+def open_key_slots(
+    objects: ObjectStore, repository_id: str, slots: Mapping[str, KeySlot], typed_keys: Sequence[str]
+) -> Keyring | None:
+    """Return the keyring of the first key that opens a slot, or None. The keys may be typed from paper."""
     # If a rotation was interrupted, a key can open an old and a new slot. Only the new one has all master keys.
-    slots = sorted(
-        read_key_slots(objects).items(),
-        key=lambda named_slot: (len(named_slot[1].master_keys), named_slot[1].created_ms),
-        reverse=True,
-    )
+    names = sorted(slots, key=lambda name: (len(slots[name].master_keys), slots[name].created_ms), reverse=True)
     # Random keys come first, because they need no slow hash.
-    for key in sorted(keys, key=_is_passphrase):
+    keys = [spelling for key in typed_keys for spelling in list_spellings(key)]
+    keys += [*typed_keys, *(variant for key in typed_keys for variant in list_passphrase_variants(key))]
+    for key in dict.fromkeys(keys):
         # The id excludes slots that an interrupted creation has left.
         digest = blake3(repository_id.encode() + key.encode()).digest()
-        for name, slot in slots:
-            if slot.passphrase is not _is_passphrase(key):
-                continue
+        for name in names:
             cache_key = objects.location, name, digest
-            if cache_key not in _UNLOCKED_SLOTS:
-                try:
-                    data = AESGCM(_derive_slot_key(key, slot)).decrypt(
-                        bytes(12), slot.master_keys, repository_id.encode()
-                    )
-                except InvalidTag:
-                    continue
-                _UNLOCKED_SLOTS[cache_key] = msgspec.msgpack.decode(data, type=tuple[MasterKey, ...])
-            return Keyring(name, _UNLOCKED_SLOTS[cache_key], key)
-    raise RepositoryLocked(repository=objects.location, detail="no key in the file opens it")
+            if master_keys := _UNLOCKED_SLOTS.get(cache_key) or _decrypt_slot(slots[name], repository_id, key):
+                _UNLOCKED_SLOTS[cache_key] = master_keys
+                return Keyring(name, master_keys, key)
+    return None
 
 
-def _is_passphrase(key: str) -> bool:
-    return _GENERATED_KEY.fullmatch(key) is None
+def _decrypt_slot(slot: KeySlot, repository_id: str, key: str) -> tuple[MasterKey, ...]:
+    """Return the master keys in a slot; none if the key does not open it."""
+    if slot.passphrase is not is_passphrase(key):
+        return ()
+    try:
+        data = AESGCM(_derive_slot_key(key, slot)).decrypt(bytes(12), slot.master_keys, repository_id.encode())
+    except InvalidTag:
+        return ()
+    return msgspec.msgpack.decode(data, type=tuple[MasterKey, ...])
+
+
+def find_typing_error(repository_id: str, slots: Mapping[str, KeySlot], typed_keys: Sequence[str]) -> str:
+    """Describe the single typing error that keeps a key from opening a slot. Return an empty text if there is none.
+
+    The slots serve as the checksum. So this also works for the keys of older versions, which have none of their own.
+    """
+    random_key_slots = [slot for slot in slots.values() if not slot.passphrase]
+    for number, typed_key in enumerate(typed_keys, 1):
+        for key, mistake in iter_corrections(typed_key):
+            if any(_decrypt_slot(slot, repository_id, key) for slot in random_key_slots):
+                return f"key {number} in the file has a typing error: {mistake}"
+    return ""
+
+
+def decode_master_keys(repository: KitRepository) -> tuple[MasterKey, ...]:
+    """Return the master keys that a recovery kit has for a repository."""
+    return tuple(MasterKey(data[:ID_BYTES], data[ID_BYTES:]) for data in map(parse_master_key, repository.master_keys))
+
+
+def identify_repository(objects: ObjectStore, location: Path | Bucket, kit: RecoveryKit) -> KitRepository | None:
+    """Return the repository of a kit whose snapshots are in a storage, or None. This does not read the format file.
+
+    An encrypted repository is recognized at any address, because only its master key decrypts the names of its page
+    tables. A plain one is recognized only at its address in the kit.
+    """
+    for repository in kit.repositories:
+        if repository.encrypted:
+            store = EncryptedStore(objects, Keyring("", decode_master_keys(repository)))
+            if any(store.list_objects(TABLES)):
+                return repository
+        elif repository.has_address(location) and any(objects.list_objects(TABLES)):
+            return repository
+    return None
 
 
 def _generate_master_key() -> MasterKey:
@@ -169,10 +219,11 @@ def add_key(
     Raises:
         InvalidRequest: the key is a passphrase of fewer than 12 characters.
     """
-    is_passphrase = _is_passphrase(key)
-    if is_passphrase and len(key) < _MIN_PASSPHRASE:
+    if is_passphrase(key) and len(key) < _MIN_PASSPHRASE:
         raise InvalidRequest(detail=f"the passphrase is shorter than {_MIN_PASSPHRASE} characters")
-    empty_slot = KeySlot(label=label, created_ms=now_ms, passphrase=is_passphrase, salt=os.urandom(16), master_keys=b"")
+    empty_slot = KeySlot(
+        label=label, created_ms=now_ms, passphrase=is_passphrase(key), salt=os.urandom(16), master_keys=b""
+    )
     # The derived key is used only once, because its salt is random. So the nonce may be constant.
     plaintext = msgspec.msgpack.encode(master_keys)
     ciphertext = AESGCM(_derive_slot_key(key, empty_slot)).encrypt(bytes(12), plaintext, repository_id.encode())

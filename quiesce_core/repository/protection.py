@@ -76,14 +76,16 @@ def _strip_as_of(location: Path | Bucket) -> str:
     return str(location._replace(as_of="") if isinstance(location, Bucket) else location)
 
 
-def check_protection(location: Path | Bucket, actual: Protection, expected: Protection) -> None:
-    """Check the protection that the storage claims for a repository.
+def check_protection(
+    location: Path | Bucket, actual: Protection, expected: Protection, *, allow_plain: bool = False
+) -> None:
+    """Check the protection that the storage claims for a repository. `allow_plain`: a recovery kit lists it as plain.
 
     Raises:
         RepositoryNotEncrypted: a key is configured, and the repository is plain.
         RepositoryChanged: the repository does not meet the expectation.
     """
-    if not actual.encrypted and needs_encryption(location):
+    if not actual.encrypted and not allow_plain and needs_encryption(location):
         raise RepositoryNotEncrypted(repository=location, address=shlex.quote(_strip_as_of(location)))
     if not actual.satisfies(expected):
         raise RepositoryChanged(
@@ -113,6 +115,11 @@ def build_missing_repository_error(location: Path | Bucket, min_protection: Prot
     if isinstance(location, Bucket) and not min_protection.lock_days and not min_protection.id:
         detail += ". Add `--lock-days` if it had locks, or gets copies of locked snapshots"
     return RepositoryMissing(repository=location, detail=detail)
+
+
+def format_repair_command(location: str) -> str:
+    """Return the command that puts the format file and the keys back, if QUIESCE_KEY_FILE names the recovery kit."""
+    return shlex.join(("quiesce", "repository", "repair", location))
 
 
 def format_init_command(location: Path | Bucket, min_protection: Protection) -> str:

@@ -8,6 +8,7 @@ sees the other, even if one of them stands still for any time in between.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
+    RepositoryUnusable,
     SnapshotExists,
     SnapshotObjectGone,
     UnknownSnapshot,
@@ -29,12 +31,15 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository import markers, storage
 from quiesce_core.repository.format_file import check_lockable, create_format_file, open_store, parse_format_file
+from quiesce_core.repository.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.protection import (
     ANY_PROTECTION,
+    KEY_FILE_VARIABLE,
     Protection,
     build_missing_repository_error,
     check_creatable,
     check_protection,
+    format_repair_command,
 )
 from quiesce_core.repository.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import (
@@ -90,7 +95,7 @@ def open_repository(
     *,
     create: bool = False,
     expected: Protection = ANY_PROTECTION,
-    key: str = "",
+    key: str | KeyFile = "",
     has_waiting_clients: Callable[[], bool] = lambda: True,
 ) -> Repository:
     """Open a repository. With `create`, a repository is created if the place is empty.
@@ -101,7 +106,7 @@ def open_repository(
         address: an address as users write it, see `quiesce_core.base.paths`; or a Path, which is not parsed.
         create: create a plain repository with the expected locks if there is none, and no encryption is required.
         expected: the protection that the repository must have.
-        key: a key of the repository, if it is encrypted. The default are those in the file that QUIESCE_KEY_FILE names.
+        key: a key of the repository, or a key file or recovery kit. The default is the file in QUIESCE_KEY_FILE.
         has_waiting_clients: see `DirectoryStore`.
 
     Raises:
@@ -116,32 +121,79 @@ def open_repository(
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
     objects = open_store(location, has_waiting_clients)
+    key_file = key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
+    has_format_file = True
     try:
-        data = objects.get(storage.FORMAT)
-    except FileNotFoundError:
-        if not create or expected.id:
-            # If a mount is missing, a backup would create an empty repository on the wrong disk.
-            raise build_missing_repository_error(location, expected) from None
-        check_creatable(location, expected)
-        if expected.lock_days:
-            check_lockable(location)
-        data = create_format_file(objects, Protection(uuid.uuid4().hex, lock_days=expected.lock_days))
-    protection = parse_format_file(objects, data)
+        protection = parse_format_file(objects, objects.get(storage.FORMAT))
+    except (FileNotFoundError, DamagedObject) as error:
+        if (kit_protection := _read_protection_from_kit(objects, location, key_file)) is not None:
+            protection, has_format_file = kit_protection, False
+        elif isinstance(error, DamagedObject):
+            raise
+        else:
+            protection = _create_missing_repository(objects, location, expected, key_file, create=create)
     locking = (
         ObjectLockSettings(location, protection.lock_days)
         if protection.lock_days and isinstance(location, Bucket)
         else None
     )
+    pinned = key_file.kit.list_protections(location) if key_file.kit else []
     # A directory locks nothing, even if its files were copied from a locked bucket.
-    check_protection(location, protection if locking else protection._replace(lock_days=0), expected)
+    effective_protection = protection if locking else protection._replace(lock_days=0)
+    check_protection(location, effective_protection, expected, allow_plain=protection in pinned)
+    if pinned and protection not in pinned:
+        detail = (
+            f"the recovery kit says that it is {pinned[0]}, but it is {protection}. Find out who changed it. If the "
+            "change is intended, name it with --repository in `quiesce kit write`"
+        )
+        raise RepositoryUnusable(repository=objects.location, detail=detail)
     if protection.encrypted:
         # Imported here, because the library takes time to load, and a worker should start quickly.
         from quiesce_core.repository.encrypted import EncryptedStore
-        from quiesce_core.repository.keys import read_configured_keys, unlock_keyring
+        from quiesce_core.repository.keys import unlock_keyring
 
-        keyring = unlock_keyring(objects, protection.id, [key] if key else read_configured_keys(objects.location))
+        keyring = unlock_keyring(objects, protection.id, key_file)
+        if not has_format_file:
+            keyring = dataclasses.replace(keyring, read_only=True)
         return Repository(objects, protection.id, EncryptedStore(objects, keyring), locking)
     return Repository(objects, protection.id, locking=locking)
+
+
+def _read_protection_from_kit(objects: ObjectStore, location: Path | Bucket, key_file: KeyFile) -> Protection | None:
+    """Return what the lost format file of a repository said, if the key file is a kit that has this repository."""
+    if key_file.kit is None:
+        return None
+    from quiesce_core.repository.keys import identify_repository
+
+    repository = identify_repository(objects, location, key_file.kit)
+    return repository.protection if repository else None
+
+
+def _create_missing_repository(
+    objects: ObjectStore, location: Path | Bucket, expected: Protection, key_file: KeyFile, *, create: bool
+) -> Protection:
+    """Create a plain repository at an address without a format file, if that is allowed. Otherwise raise the reason."""
+    has_snapshots = any(storage.parse_manifest_name(info.name) for info in objects.list_objects(storage.SNAPSHOTS))
+    # Another process may have created the repository in the meantime.
+    with contextlib.suppress(FileNotFoundError):
+        return parse_format_file(objects, objects.get(storage.FORMAT))
+    if has_snapshots:
+        detail = (
+            f"it has snapshots, but `{storage.FORMAT}` is missing. Check whether the bucket has a rule that deletes "
+            f"old objects. To read it, set {KEY_FILE_VARIABLE} to its recovery kit. Then "
+            f"`{format_repair_command(objects.location)}` puts the file back"
+        )
+        if key_file.kit or (key_file.problem and os.environ.get(KEY_FILE_VARIABLE)):
+            detail += f". {key_file.problem or 'The given kit does not have this repository'}"
+        raise RepositoryUnusable(repository=objects.location, detail=detail)
+    if not create or expected.id:
+        # If a mount is missing, a backup would create an empty repository on the wrong disk.
+        raise build_missing_repository_error(location, expected) from None
+    check_creatable(location, expected)
+    if expected.lock_days:
+        check_lockable(location)
+    data = create_format_file(objects, Protection(uuid.uuid4().hex, lock_days=expected.lock_days))
+    return parse_format_file(objects, data)
 
 
 class Repository:
@@ -420,7 +472,7 @@ class Repository:
 
     def record_key_use(self, now_ms: int) -> None:
         """Record that the key of this process has opened snapshots, if the repository is encrypted."""
-        if self.encrypted:
+        if self.encrypted and not self.encrypted.keyring.read_only:
             from quiesce_core.repository.keys import record_key_test
 
             record_key_test(self.encrypted.inner, self.encrypted.keyring.slot, now_ms)

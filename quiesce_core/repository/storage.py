@@ -102,7 +102,7 @@ class ObjectStore(Protocol):
 
 # The end of the error for an address that is neither empty nor a repository.
 NOT_A_REPOSITORY_HINT = (
-    "and is not a repository. If a repository has lost its `format.json`, put your copy of it back. "
+    "and is not a repository. If a repository has lost its `format.json`, its recovery kit puts it back. "
     "A new repository needs an empty address"
 )
 _TEMP_SUFFIX = ".part"
@@ -452,6 +452,8 @@ SWEEPS = "sweeps"
 # How far the checks of the repository have read, and the damaged packs that they have found.
 CHECKS = "checks"
 DAMAGED = "damaged"
+# The receipts of recovery kits: see recovery_kit.py.
+KITS = "kits"
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"

@@ -7,7 +7,6 @@ change. The name of the daemon is the common name.
 
 from __future__ import annotations
 
-import os
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,10 +20,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import AUTHORITY, CERTIFICATE, DNS_NAME, KEY, read_file
-from quiesce_core.base.durable_files import fsync
+from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.server.signed_tokens import get_dns_names
 
 _AUTHORITY_KEY = "ca.key"
+_AUTHORITY_NAME = "Quiesce certificate authority"
 _AUTHORITY_DAYS = 3_650
 # The clocks of other machines may be late.
 _CLOCK_SKEW = timedelta(hours=1)
@@ -48,8 +48,8 @@ def create_authority(directory: Path) -> Path:
         FileUnusable: there is one already, or the files cannot be written.
     """
     key, certificate = _generate_authority()
-    _write_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True)
-    _write_file(directory / AUTHORITY, certificate)
+    write_user_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True)
+    write_user_file(directory / AUTHORITY, certificate)
     return directory / AUTHORITY
 
 
@@ -66,8 +66,8 @@ def add_authority(directory: Path) -> Path:
     current_pem = read_file(directory / AUTHORITY)
     key, certificate = _generate_authority()
     # In this order, because `issue_certificate` selects the certificate that belongs to the key.
-    _write_file(directory / AUTHORITY, certificate + current_pem, replace=True)
-    _write_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True, replace=True)
+    write_user_file(directory / AUTHORITY, certificate + current_pem, replace=True)
+    write_user_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True, replace=True)
     return directory / AUTHORITY
 
 
@@ -87,14 +87,54 @@ def remove_old_authority(directory: Path) -> Path:
             stale_daemons.append(path.parent.name)
     if stale_daemons:
         raise InvalidRequest(detail=f"the old authority has issued {', '.join(stale_daemons)}: issue them again first")
-    _write_file(directory / AUTHORITY, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
+    write_user_file(directory / AUTHORITY, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
     return directory / AUTHORITY
+
+
+def export_authority(directory: Path) -> tuple[bytes, bytes]:
+    """Return the contents of `ca.crt` and `ca.key`. Raises FileUnusable if they cannot issue certificates."""
+    key, certificate, other_authorities = _read_authorities(directory)
+    certificates = (trusted.public_bytes(serialization.Encoding.PEM) for trusted in (certificate, *other_authorities))
+    return b"".join(certificates), _encode_private_key(key)
+
+
+def import_authority(directory: Path, certificates: bytes, key: bytes) -> None:
+    """Write the results of `export_authority` to a directory.
+
+    Raises:
+        FileUnusable: the directory has another authority, the contents are damaged, or they cannot be written.
+    """
+    if (directory / _AUTHORITY_KEY).exists() and read_file(directory / _AUTHORITY_KEY) != key:
+        raise FileUnusable(file=directory, detail="it has another certificate authority")
+    write_user_file(directory / _AUTHORITY_KEY, key, secret=True, replace=True)
+    write_user_file(directory / AUTHORITY, certificates, replace=True)
+    _read_authorities(directory)
+
+
+def has_authority(directory: Path) -> bool:
+    """Return whether a directory has the key of a certificate authority."""
+    return (directory / _AUTHORITY_KEY).exists()
+
+
+def compute_fingerprints(certificates: bytes) -> list[str]:
+    """Return the sorted SHA-256 fingerprints of those authorities in a `ca.crt` that `quiesce certs` has created.
+
+    Raises:
+        ValueError: the text contains no certificate.
+    """
+    return sorted(
+        {
+            certificate.fingerprint(hashes.SHA256()).hex()
+            for certificate in x509.load_pem_x509_certificates(certificates)
+            if _get_common_name(certificate.subject) == _AUTHORITY_NAME
+        }
+    )
 
 
 def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
     """Return the key and the certificate of a new authority."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Quiesce certificate authority")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY_NAME)])
     usage = x509.KeyUsage(
         digital_signature=False, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
@@ -110,7 +150,7 @@ def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
 
 def _read_authorities(directory: Path) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
     """Return the key that issues certificates, its certificate, and the other trusted ones. Raises FileUnusable."""
-    if not (directory / _AUTHORITY_KEY).exists():
+    if not has_authority(directory):
         raise FileUnusable(file=directory, detail="it has no certificate authority. `quiesce certs init` creates one")
     try:
         key = serialization.load_pem_private_key(read_file(directory / _AUTHORITY_KEY), None)
@@ -153,9 +193,9 @@ def issue_certificate(
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
-    _write_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
-    _write_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
-    _write_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
+    write_user_file(directory / AUTHORITY, read_file(authority_directory / AUTHORITY), replace=True)
+    write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
+    write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
     return read_certificate_info(directory / CERTIFICATE)
 
 
@@ -201,23 +241,3 @@ def _build_unsigned_certificate(
 def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     key_format = serialization.PrivateFormat.PKCS8
     return key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption())
-
-
-def _write_file(path: Path, content: bytes, *, secret: bool = False, replace: bool = False) -> None:
-    """Write a file durably. Without `replace`, an existing file is an error. Only the owner can read a secret."""
-    temp_path = path.with_name(f".{path.name}.{os.getpid()}.part")
-    try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not replace and path.exists():
-            raise FileUnusable(file=path, detail="it already exists")
-        temp_path.unlink(missing_ok=True)
-        with os.fdopen(
-            os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "wb"
-        ) as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temp_path.replace(path)
-        fsync(path.parent)
-    except OSError as error:
-        raise FileUnusable(file=path, detail=error.strerror or error) from error

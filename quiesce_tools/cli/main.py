@@ -40,6 +40,7 @@ _COMMANDS = {
     "jobs": ("backup:jobs_group", "List, watch and cancel backups."),
     "drills": ("drills:drills_group", "Test that snapshots can be restored."),
     "repository": ("repository:repository_group", "Create, check, repair and copy repositories."),
+    "kit": ("kit:kit_group", "Write and show the recovery kit."),
     "context": ("context:context_group", "Name clusters, and choose the current one."),
     "login": ("users:login", "Log in to a cluster with users, or log out."),
     "logout": ("users:logout", "Log in to a cluster with users, or log out."),

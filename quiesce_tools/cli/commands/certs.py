@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -91,6 +92,9 @@ def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
     path = remove_old_authority(directory) if finish else add_authority(directory)
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
+    output.print_message(
+        f"Write the recovery kit again: `quiesce kit write FILE --certs {shlex.quote(str(directory))}`"
+    )
 
 
 @certs_group.command("show")

@@ -9,8 +9,16 @@ from typing import Any
 import click
 
 from quiesce.client import Snapshots
-from quiesce.errors import InvalidRequest, RepositoryUnusable, UnknownSnapshot, build_error_from_reason
+from quiesce.errors import (
+    FileUnusable,
+    InvalidRequest,
+    RepositoryFull,
+    RepositoryUnusable,
+    UnknownSnapshot,
+    build_error_from_reason,
+)
 from quiesce.text import clock_ms, format_amount, format_protection, format_size
+from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import keys as repository_keys
 from quiesce_core.repository import open_repository
@@ -18,7 +26,11 @@ from quiesce_core.repository.check import ObjectDamage, check_repository, repair
 from quiesce_core.repository.copying import copy_snapshot, open_copy_target
 from quiesce_core.repository.encrypted import EncryptedStore
 from quiesce_core.repository.format_file import MAX_LOCK_DAYS
-from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection
+from quiesce_core.repository.key_files import KeyFile, list_spellings, read_configured_key_file, read_key_file
+from quiesce_core.repository.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key
+from quiesce_core.repository.kit_file import RecoveryKit
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
+from quiesce_core.repository.recovery_kit import format_write_command, has_current_master_keys, restore_key_objects
 from quiesce_core.repository.storage import KEYS
 from quiesce_core.repository.summary import read_statistics
 from quiesce_core.snapshot.history import select_cluster_snapshots
@@ -37,7 +49,6 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import protection_to_json
 
-_CLUSTER_KEY_LABEL, _RECOVERY_KEY_LABEL = "cluster", "recovery"
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
     "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
@@ -91,15 +102,17 @@ def init_repository(
     lines = [f"Repository {repository} created."]
     if key_file is not None and recovery_key_file is not None:
         keys = {
-            _CLUSTER_KEY_LABEL: _read_or_create_key(key_file),
-            _RECOVERY_KEY_LABEL: _read_or_create_key(recovery_key_file),
+            CLUSTER_LABEL: _select_new_key(_read_or_create_key_file(key_file), CLUSTER_LABEL),
+            RECOVERY_LABEL: _select_new_key(_read_or_create_key_file(recovery_key_file), RECOVERY_LABEL),
         }
         if len({*keys.values()}) == 1:
             raise InvalidRequest(detail="both files contain the same key")
+        write_command = format_write_command("", [repository], [key_file, recovery_key_file])
         lines = [
             f"Encrypted repository {repository} created.",
             f"Copy {key_file} to all nodes and coordinators, and set {KEY_FILE_VARIABLE} to its path.",
             f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
+            f"A key needs the objects `format.json` and `keys/`. A recovery kit does not: `{write_command}`",
         ]
     repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0)
     if lock_days:
@@ -150,6 +163,11 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
         "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
     }
     output.print_result(json_form, format_properties(lines))
+    if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
+        output.print_message(
+            "Only the recovery kit opens this repository, so backups fail. "
+            f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
+        )
     _report_and_raise_damages(output, report.damages, f"Next step: `quiesce repository repair {repository}`")
 
 
@@ -226,21 +244,25 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
     $ quiesce repository repair s3://backups/shop --from /mnt/copy
 
     The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
-    repository, or by equal data from other snapshots of the same repository.
+    repository, or by equal data from other snapshots of the same repository. If QUIESCE_KEY_FILE names the recovery
+    kit, a lost `format.json` and lost keys are put back, too.
     """
+    kit = read_configured_key_file().kit
+    kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
+    key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []
     opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
     with output.show_progress("Check", unit="bytes") as bar:
         report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
     snapshots = sorted({snapshot for damage in report.remaining_damages for snapshot in damage.snapshots})
     json_form = {
-        "repaired": sorted(map(opened_repository.objects.to_stored_name, report.repaired)),
+        "repaired": sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)]),
         "damages": [
             {"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.remaining_damages
         ],
         "damaged_snapshots": snapshots,
     }
     lines = {
-        "Repaired": _format_object_count(len(report.repaired)),
+        "Repaired": _format_object_count(len(key_objects) + len(report.repaired)),
         "Still damaged": _format_object_count(len(report.remaining_damages)),
     }
     output.print_result(json_form, format_properties(lines))
@@ -367,10 +389,9 @@ def add_repository_key(output: Output, repository: str, key_file: Path, label: s
 
     $ quiesce repository keys add s3://backups/shop auditor.key --label auditor
     """
-    repository_id, objects = _open_encrypted_repository(repository)
-    slot = repository_keys.add_key(
-        objects.inner, repository_id, objects.keyring.master_keys, _read_or_create_key(key_file), label, clock_ms()
-    )
+    repository_id, objects = _open_for_key_change(repository)
+    key = _resolve_key(objects, repository_id, key_file, label)
+    slot = repository_keys.add_key(objects.inner, repository_id, objects.keyring.master_keys, key, label, clock_ms())
     output.print_result({"id": _extract_key_id(slot), "label": label}, f"Key {_extract_key_id(slot)} ({label}) added.")
 
 
@@ -384,7 +405,7 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
 
     $ quiesce repository keys remove s3://backups/shop 3fa9c1d0
     """
-    objects = _open_encrypted_repository(repository)[1]
+    objects = _open_for_key_change(repository)[1]
     slot = f"{KEYS}/{key_id}.json"
     if slot not in {info.name for info in objects.inner.list_objects(KEYS)}:
         raise InvalidRequest(detail=f"there is no key `{key_id}`; see `quiesce repository keys list`")
@@ -403,41 +424,85 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
 def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) -> None:
     """Encrypt new snapshots with a new master key. Only the key of this command and the recovery key stay valid.
 
-    $ quiesce repository keys rotate s3://backups/shop recovery.key
+    $ quiesce repository keys rotate s3://backups/shop recovery-kit.toml
+
+    The file is the recovery kit, or contains the recovery key. If it does not exist, it gets a new recovery key, and
+    the old one is removed. The key in QUIESCE_KEY_FILE stays valid. If that key has leaked, first add a new one with
+    `keys add`, give it to all daemons, and run this command with the new key.
     """
-    repository_id, objects = _open_encrypted_repository(repository)
+    repository_id, objects = _open_for_key_change(repository)
+    recovery_key = _resolve_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
+    if recovery_key == objects.keyring.user_key:
+        raise InvalidRequest(
+            detail=f"{recovery_key_file} contains the key that this command uses. Set {KEY_FILE_VARIABLE} to the key "
+            "file of the cluster"
+        )
     # The key of the cluster comes last. Until it opens the new master key, new snapshots use the old one, so both keys
     # open them even if this command is interrupted.
-    labels_by_key = {
-        _read_or_create_key(recovery_key_file): _RECOVERY_KEY_LABEL,
-        objects.keyring.user_key: _CLUSTER_KEY_LABEL,
-    }
-    if len(labels_by_key) == 1:
-        raise InvalidRequest(detail=f"{recovery_key_file} contains the key that this command uses")
-    output.confirm_loss(lambda: f"This removes all other keys of repository {repository}.")
-    repository_keys.rotate_keys(
-        objects, repository_id, {label: key for key, label in labels_by_key.items()}, clock_ms()
+    keys = {RECOVERY_LABEL: recovery_key, CLUSTER_LABEL: objects.keyring.user_key}
+    slots = repository_keys.read_key_slots(objects.inner)
+    keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
+    removed_slots = sorted(slots.keys() - {keyring.slot for keyring in keyrings if keyring})
+    removed_keys = ", ".join(f"{_extract_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
+    output.confirm_loss(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
+    repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
+    cluster_key_file = os.environ[KEY_FILE_VARIABLE]
+    is_kit = read_key_file(recovery_key_file).kit is not None
+    write_command = format_write_command(
+        str(recovery_key_file) if is_kit else "", [] if is_kit else [repository], [] if is_kit else [recovery_key_file]
     )
-    output.print_result({"repository": repository, "rotated": True}, f"Repository {repository} has a new master key.")
+    lines = [
+        f"Repository {repository} has a new master key.",
+        f"Keys that stay valid: the cluster's key in {cluster_key_file}, the recovery key in {recovery_key_file}.",
+        f"Keys that were removed: {removed_keys}.",
+        "If a key that stays has leaked, its holder can read new snapshots. To replace it: docs/guide/repositories.md",
+        f"Now write the recovery kit again: `{write_command}`",
+    ]
+    json_form = {
+        "repository": repository,
+        "rotated": True,
+        "valid_keys": {CLUSTER_LABEL: cluster_key_file, RECOVERY_LABEL: str(recovery_key_file)},
+        "removed_keys": list(map(_extract_key_id, removed_slots)),
+    }
+    output.print_result(json_form, "\n".join(lines))
 
 
 @keys_group.command("test")
 @_repository_argument
-@click.argument("key_file", type=click.Path(path_type=Path, exists=True))
+@click.argument("key_file", type=click.Path(path_type=Path))
 @pass_output
 def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
-    """Check that the key in a file opens the repository.
+    """Check that a key or a recovery kit opens the repository. The right to read is enough.
 
-    $ quiesce repository keys test s3://backups/shop recovery.key
+    $ quiesce repository keys test s3://backups/shop recovery-kit.toml
     """
-    objects = _open_encrypted_repository(repository, _read_or_create_key(key_file))[1]
-    repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
-    output.print_result(
-        {"id": _extract_key_id(objects.keyring.slot), "works": True}, f"The key in {key_file} opens {repository}."
-    )
+    contents = read_key_file(key_file)
+    if contents.kit:
+        # Its recovery keys come last. They need the test, because drills test the key of the cluster.
+        contents = KeyFile(contents.keys[::-1], contents.kit)
+    repository_id, objects = _open_encrypted_repository(repository, contents)
+    objects.refuse_if_read_only()
+    lines = [f"The key in {key_file} opens {repository}."]
+    if contents.kit and not has_current_master_keys(contents.kit, repository_id, objects.keyring):
+        lines.append(f"This kit is old, so it needs `keys/`. Write it again: `{format_write_command(str(key_file))}`")
+    is_recorded = True
+    try:
+        repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
+    except (RepositoryUnusable, RepositoryFull):
+        is_recorded = False
+        lines.append("The time of this test is not recorded, because this command cannot write to the repository.")
+    json_form = {"id": _extract_key_id(objects.keyring.slot), "works": True, "recorded": is_recorded}
+    output.print_result(json_form, "\n".join(lines))
 
 
-def _open_encrypted_repository(repository: str, key: str = "") -> tuple[str, EncryptedStore]:
+def _open_for_key_change(repository: str) -> tuple[str, EncryptedStore]:
+    """Return the id and the storage of an encrypted repository that has its format file and its keys."""
+    repository_id, objects = _open_encrypted_repository(repository)
+    objects.refuse_if_read_only()
+    return repository_id, objects
+
+
+def _open_encrypted_repository(repository: str, key: str | KeyFile = "") -> tuple[str, EncryptedStore]:
     """Return the id and the storage of an encrypted repository."""
     opened = open_repository(repository, key=key)
     if opened.encrypted is None:
@@ -449,19 +514,40 @@ def _extract_key_id(slot: str) -> str:
     return slot.removeprefix(f"{KEYS}/").removesuffix(".json")
 
 
-def _read_or_create_key(path: Path) -> str:
-    """Return the first key in a file. If there is no file, create it with a new key, readable for its owner only."""
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
-        # The cluster's file may have one line for each repository.
-        key = path.read_text().strip().partition("\n")[0].strip()
-        if not key:
-            raise InvalidRequest(detail=f"the key file {path} is empty") from None
-        return key
-    with os.fdopen(descriptor, "w") as file:
-        key = repository_keys.generate_key()
-        file.write(f"{key}\n")
-        file.flush()
-        os.fsync(file.fileno())
-    return key
+def _read_or_create_key_file(path: Path) -> KeyFile:
+    """Return the keys in a file. If there is no file, create it with a new key, readable for its owner only."""
+    if not os.path.lexists(path):
+        write_user_file(path, f"{generate_key()}\n".encode(), secret=True)
+    return read_key_file(path)
+
+
+def _select_new_key(key_file: KeyFile, label: str) -> str:
+    """Return the key in a file that a repository gets. The cluster's file may have one line for each repository."""
+    if key_file.kit is None:
+        return next(iter(list_spellings(key_file.keys[0])), key_file.keys[0])
+    for repository in key_file.kit.repositories:
+        if key := repository.cluster_key if label == CLUSTER_LABEL else repository.recovery_key:
+            return key
+    raise InvalidRequest(detail=f"the recovery kit has no {label} key")
+
+
+def _resolve_key(objects: EncryptedStore, repository_id: str, path: Path, label: str) -> str:
+    """Return the key in a file that gets a new slot: one that opens the repository already, or else a new one.
+
+    Raises:
+        FileUnusable: it is a mistyped copy of an existing key, or a kit whose key was removed.
+    """
+    key_file, slots = _read_or_create_key_file(path), repository_keys.read_key_slots(objects.inner)
+    kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
+    if kit_repository:
+        key_file = KeyFile.from_kit(RecoveryKit(repositories=(kit_repository,)))
+    keys = key_file.keys if key_file.kit is None else (_select_new_key(key_file, label),)
+    if keyring := repository_keys.open_key_slots(objects.inner, repository_id, slots, keys):
+        return keyring.user_key
+    if mistake := repository_keys.find_typing_error(repository_id, slots, keys):
+        raise FileUnusable(file=path, detail=mistake)
+    if key_file.kit:
+        # The key may have been removed because it has leaked.
+        detail = f"its key does not open the repository. Write the kit again: `{format_write_command(str(path))}`"
+        raise FileUnusable(file=path, detail=detail)
+    return _select_new_key(key_file, label)

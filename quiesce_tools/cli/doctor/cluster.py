@@ -33,6 +33,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import Member, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.repository.recovery_kit import format_write_command
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, Severity, make_error, make_warning
 from quiesce_tools.cli.formatting import format_duplicate_key
 from quiesce_tools.json_forms import explain_blocked_level, get_cluster_levels, is_certificate_expiring
@@ -370,6 +371,34 @@ def check_repositories(view: ClusterView) -> Iterator[Problem]:
             yield make_error(f"Repository {status.name} cannot be used", error.message())
 
 
+def check_recovery_kit(view: ClusterView) -> Iterator[Problem]:
+    """Find repositories, keys and certificate authorities that the recovery kit lacks."""
+    statuses = [] if isinstance(view.repositories, QuiesceError) else view.repositories
+    statuses = [status for status in statuses if status.HasField("kits")]
+    receipts = [receipt for status in statuses for receipt in status.kits.receipts]
+    if not receipts and not any(status.actual.encrypted for status in statuses):
+        yield Problem(Severity.OK, "No repository is known to be encrypted, so no recovery kit is required", "")
+        return
+    # A repository of another cluster has the receipt of that cluster's kit, too.
+    latest_receipt = max(receipts, key=lambda receipt: (receipt.has_authority, receipt.written_ms), default=None)
+    file = latest_receipt.file if latest_receipt else ""
+    for status in statuses:
+        command = format_write_command(file, [f"{status.name}={status.address}"])
+        if not status.kits.receipts:
+            yield make_warning(f"Repository {status.name} is in no recovery kit", command)
+        elif not any(receipt.has_keys for receipt in status.kits.receipts):
+            text = f"The keys of repository {status.name} have changed since the recovery kit was written"
+            yield make_warning(text, format_write_command(file))
+        elif not any(receipt.has_keys and receipt.has_address for receipt in status.kits.receipts):
+            yield make_warning(f"The recovery kit has another address for repository {status.name}", command)
+    if latest_receipt and not latest_receipt.has_authority:
+        yield make_warning(
+            "The recovery kit does not have the certificate authority that the coordinator trusts",
+            f"Copy the current ca.crt to all daemons, and run `{format_write_command(file)}`. Add --certs with the "
+            "directory of ca.key if the kit does not know it.",
+        )
+
+
 CLUSTER_CHECKS = (
     DoctorCheck("members", check_members, "All nodes answer, and one is the leader."),
     DoctorCheck("ports", check_internal_ports, "The leader reaches all nodes that answer."),
@@ -381,4 +410,5 @@ CLUSTER_CHECKS = (
     DoctorCheck("coordinator", check_coordinator, "A coordinator answers."),
     DoctorCheck("backups", check_policies, "All policies have recent snapshots, and test restores succeed."),
     DoctorCheck("repositories", check_repositories, "The coordinator has no repository."),
+    DoctorCheck("kit", check_recovery_kit, "The recovery kit is current."),
 )

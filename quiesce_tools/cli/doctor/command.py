@@ -20,6 +20,7 @@ from quiesce_tools.cli.doctor.cluster import (
     ClusterView,
     check_coordinator,
     check_policies,
+    check_recovery_kit,
     check_repositories,
     fetch_cluster_view,
 )
@@ -114,7 +115,7 @@ def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: st
         checks = tuple(
             check
             for check in checks
-            if check.find_problems not in (check_coordinator, check_policies, check_repositories)
+            if check.find_problems not in (check_coordinator, check_policies, check_repositories, check_recovery_kit)
         )
         remedy = "If it runs on another machine, give its address with --coordinator."
         findings.append(Diagnosis("coordinator", Severity.WARNING, f"No coordinator answers at {coordinator}", remedy))

@@ -133,6 +133,8 @@ WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
     ("repositories", make_view(repositories=NO_RESPONSE), "warning", "not known"),
     ("repositories", make_view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error",
         "cannot be"),
+    ("kit", make_view(repositories=[RepositoryStatus(name="tape", actual={"encrypted": True}, kits={})]), "warning",
+        "tape is in no recovery kit"),
 ]  # fmt: skip
 
 

@@ -45,7 +45,6 @@ def test_help_begins_with_an_example_that_works(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "node-1").mkdir()
     (tmp_path / "node.toml").touch()
-    (tmp_path / "recovery.key").touch()
     _usage, _summary, example, *_ = ctx.get_help().split("\n\n")
     assert example.strip().startswith(f"$ {ctx.command_path}")
     assert "\n" not in example
