@@ -44,7 +44,7 @@ def wheels() -> dict[str, Path]:
 def create_environment(directory: Path, *pip_arguments: str | Path) -> Path:
     """Create an environment without pip, install into it, and return the directory of its packages."""
     venv.create(directory, symlinks=True)
-    pip = [sys.executable, "-m", "pip", "--python", directory / "bin" / "python"]
+    pip = [sys.executable, "-m", "pip", "--python", str(directory / "bin" / "python")]
     subprocess.run([*pip, "install", "--quiet", *pip_arguments], check=True)
     return Path(sysconfig.get_path("purelib", vars={"base": str(directory)}))
 
