@@ -67,6 +67,7 @@ class CoordinatorConfig:
     copy_rate_limit: int
     # None: no TLS.
     certificates: Path | None
+    insecure: bool
     log_format: str
     log_level: str
 
@@ -221,6 +222,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         garbage_grace_ms=parsed["garbage_grace"],
         copy_rate_limit=parsed["copy_rate_limit"],
         certificates=resolve_certificates_directory(parsed),
+        insecure=parsed["insecure"],
         log_format=parsed["log_format"],
         log_level=parsed["log_level"],
     )

@@ -49,6 +49,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.server.access import Caller
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot import build_snapshot_id
 
@@ -107,7 +108,7 @@ def make_transfers(config: CoordinatorConfig) -> TransferService:
 @contextlib.asynccontextmanager
 async def _connect_to_new_nodes(addresses: list[str]) -> AsyncIterator[AsyncAdmin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
-    async with AsyncClient(addresses) as client:
+    async with AsyncClient(addresses, **get_daemon_credentials()) as client:
         yield client.admin
 
 
@@ -131,7 +132,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
     def locate_repository(repository: str) -> str:
         return resolve_repository(repository, config.repositories)
 
-    async with AsyncClient(config.cluster, name="coordinator") as client:
+    async with AsyncClient(config.cluster, name="coordinator", **get_daemon_credentials()) as client:
         known_repositories = KnownRepositories(client, config.repositories, config.profiled_addresses)
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)

@@ -63,6 +63,7 @@ from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.server import RpcServer
 
@@ -382,7 +383,7 @@ class RunningNode:
         if self._server.authorizer is None:
             await asyncio.Event().wait()
             return
-        async with AsyncClient(self._list_client_addresses()) as client:
+        async with AsyncClient(self._list_client_addresses(), **get_daemon_credentials()) as client:
             await self._server.authorizer.audit.run(client.audit.append)
 
     async def _become_voter(self) -> None:

@@ -1,7 +1,7 @@
 """Contexts: names for clusters, so that users type no addresses, and see which cluster they change.
 
 They are in one file of the user, which `quiesce context` and `quiesce login` change. Commands without addresses use the
-current context. Every client, also in a program, takes certificate and token from the context with its address.
+current context. A client without own credentials, also in a program, takes those of the context with its address.
 """
 
 from __future__ import annotations
@@ -28,6 +28,14 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ca: str = ""
     # The token from `quiesce login`.
     token: str = ""
+
+    @property
+    def is_insecure(self) -> bool:
+        """Whether the user has chosen plain text to other machines. It is no field, because 0.2.0 refuses new ones."""
+        # Imported here, because it imports the errors, which take 60 ms.
+        from quiesce.addresses import is_loopback
+
+        return not self.ca and not all(map(is_loopback, f"{self.cluster},{self.coordinator}".split(",")))
 
 
 # The context that always exists. It has the addresses of `quiesce up`.
@@ -93,22 +101,13 @@ def read_contexts() -> Contexts:
     return contexts
 
 
-_preferred = ""
-
-
-def prefer_context(name: str) -> None:
-    """Let `find_context_by_address` return this context if several have the same address. Empty: the current one."""
-    global _preferred  # noqa: PLW0603 - the option `--context` applies to all clients of a command
-    _preferred = name
-
-
-def find_context_by_address(addresses: str) -> tuple[str, ClusterContext] | None:
+def find_context_by_address(addresses: str, preferred_name: str = "") -> tuple[str, ClusterContext] | None:
     """Return the name and the context of a cluster or coordinator, given some of its addresses; None if there is none.
 
-    The preferred context comes first, and the built-in `local` last. Raises FileUnusable.
+    The preferred context (default: the current one) comes first, and the built-in `local` last. Raises FileUnusable.
     """
     contexts, address_set = read_contexts(), set(addresses.split(","))
-    preferred_name = _preferred or contexts.current_name
+    preferred_name = preferred_name or contexts.current_name
     for name in sorted(contexts.get_all(), key=lambda name: (name != preferred_name, name not in contexts.contexts)):
         context = contexts.get_all()[name]
         if not address_set.isdisjoint(f"{context.cluster},{context.coordinator}".split(",")):

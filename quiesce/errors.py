@@ -171,6 +171,19 @@ class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
     """The cluster does not know who calls: {detail}. Log in with `quiesce login`, or set QUIESCE_TOKEN to a token."""
 
 
+class SecretWithoutTls(NotApplied, status=Status.INVALID_ARGUMENT):
+    """A {secret} is never sent without TLS. Give the certificate of the cluster's authority: `ca=` in a program, or
+    QUIESCE_CA. A cluster without TLS has no users: then give no {secret}, and unset QUIESCE_TOKEN.
+    """
+
+
+class PlainTextRefused(NotApplied, status=Status.INVALID_ARGUMENT):
+    """{address} may be another machine, and the connection would not be encrypted. Give the certificate of the
+    cluster's authority: `ca=` in a program, QUIESCE_CA for a command, `certificates` for a daemon. If the cluster has
+    no TLS: `insecure=True` in a program, QUIESCE_INSECURE=true for a command, `insecure` for a daemon.
+    """
+
+
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
     """User `{user}` lacks the right {right}. An administrator can change the roles of the user:
     `quiesce users update {user} --role ROLE`.

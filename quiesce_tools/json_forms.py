@@ -9,12 +9,12 @@ from typing import Any
 from google.protobuf.message import Message
 
 from quiesce.errors import QuiesceError
-from quiesce.rpc.tls import EXPIRY_WARNING_MS
 from quiesce.text import format_rfc3339
 from quiesce.v1.backup_pb2 import Job
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus, RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.server.daemon_certificate import EXPIRY_WARNING_MS
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(

@@ -32,6 +32,7 @@ from quiesce.text import format_size
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
 from quiesce_core.daemon.child_process import ChildCommand, find_free_port
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
 
@@ -215,7 +216,7 @@ class TemporaryCluster:
         async def load_snapshot() -> RestoreProgress:
             progress = RestoreProgress()
             async with (
-                AsyncClient([self._address]) as client,
+                AsyncClient([self._address], **get_daemon_credentials()) as client,
                 contextlib.aclosing(restore_cluster(client.admin, request, idle_s=self._idle_s)) as progresses,  # type: ignore[type-var]
             ):
                 async for progress in progresses:
@@ -240,7 +241,7 @@ class TemporaryCluster:
 
         async def fetch_record_counts() -> dict[str, int]:
             # The node first restarts with the loaded data and elects itself. The step has its own deadline.
-            async with AsyncClient([self._address], timeout_s=self._idle_s) as client:
+            async with AsyncClient([self._address], timeout_s=self._idle_s, **get_daemon_credentials()) as client:
                 databases = await client.list_databases(all=True)
             return {
                 database.name: sum(cluster.records for cluster in database.clusters)
@@ -321,7 +322,7 @@ class TemporaryCluster:
         """Wait until the node waits for a snapshot. Return its exit code if it ends instead."""
         exit_task = asyncio.ensure_future(node.wait())
         try:
-            async with AsyncClient([self._address]) as client:
+            async with AsyncClient([self._address], **get_daemon_credentials()) as client:
                 while not exit_task.done():
                     with contextlib.suppress(Unavailable, DeadlineExceeded):
                         await check_awaiting_restore(client.admin, [Member(node_id=_NODE_ID, address=self._address)])

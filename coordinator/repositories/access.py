@@ -23,7 +23,7 @@ from quiesce.errors import (
     RepositoryUnusable,
     UnknownRepository,
 )
-from quiesce.rpc.tls import get_process_credentials, read_file
+from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
@@ -39,6 +39,7 @@ from quiesce_core.repository.protection import (
 from quiesce_core.repository.recovery_kit import check_receipts
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.summary import DrillRecord, put_drill_record, summarise_all_snapshots, summarise_snapshots
+from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.manifest import PolicyDocument
@@ -216,8 +217,8 @@ class Repositories:
 
     def _inspect_repository(self, location: str) -> tuple[Protection, snapshot_pb2.KitReceipts]:
         """Return the protection of a repository, and whether its recovery kits are current."""
-        repository, credentials = self._open_repository(location, ANY_PROTECTION), get_process_credentials()
-        trusted_certificates = read_file(credentials.authority) if credentials else b""
+        repository, certificate = self._open_repository(location, ANY_PROTECTION), get_process_certificate()
+        trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
         return repository.protection, check_receipts(repository, location, trusted_certificates)
 
     async def accept_repository(self, location: str, actual: Protection) -> None:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from quiesce import Client, QuiesceError
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 ADDRESS, FIRST = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"]
 
@@ -19,7 +20,7 @@ def identity() -> list[str]:
         return ["--node-id", file.parent.name.removeprefix("node-")]
     if has_leader():
         # Each attempt looks for a second whether the old node is still running.
-        with Client(FIRST, timeout_s=30) as client:
+        with Client(FIRST, timeout_s=30, **get_daemon_credentials()) as client:
             members = client.admin.add_node(0, ADDRESS).members
         (node_id,) = (member.node_id for member in members if member.address == ADDRESS)
         # The setting may still be there from a restore. This node gets its data from the cluster.
@@ -35,11 +36,12 @@ def identity() -> list[str]:
 
 def has_leader() -> bool:
     """Return whether there is a cluster that could accept this node."""
-    try:
-        with Client(FIRST, timeout_s=5) as client:
+    # Unusable credentials must end the start, because they do not say that there is no cluster.
+    with Client(FIRST, timeout_s=5, **get_daemon_credentials()) as client:
+        try:
             return client.admin.members().leader_id != 0
-    except QuiesceError:
-        return False
+        except QuiesceError:
+            return False
 
 
 try:

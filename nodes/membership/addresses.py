@@ -26,6 +26,7 @@ from quiesce.rpc import open_channel
 from quiesce.v1.node_pb2 import ChangeNodeAddressRequest
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce.v1.peer_pb2 import Membership
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 _log = structlog.get_logger("members")
 _POLL_INTERVAL_S = 0.2
@@ -143,7 +144,8 @@ class AddressReconciler:
 
     async def _request_address_changes(self, leader_address: str) -> None:
         """Ask the leader to change addresses: only the configuration of this node may have the new ones."""
-        async with open_channel(leader_address) as channel:
+        credentials = get_daemon_credentials()
+        async with open_channel(leader_address, credentials) as channel:
             for node, address in self.new_addresses.items():
                 await call_node(
                     NodeStub(channel).ChangeNodeAddress,
@@ -151,6 +153,7 @@ class AddressReconciler:
                     address=leader_address,
                     operation="changing an address",
                     timeout_s=_PROPOSAL_TIMEOUT_S,
+                    credentials=credentials,
                     metadata=((CLUSTER_ID_KEY, self._identity.cluster_id),),
                 )
 

@@ -29,6 +29,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.v1 import node_pb2
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.history import Lineage
 
 _REQUEST_TIMEOUT_S = 2.0
@@ -130,7 +131,7 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
 
 
 async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
-    connections = ConnectionPool(Connection)
+    connections = ConnectionPool(Connection, get_daemon_credentials())
     started_at = warned_at = monotonic()
     own_address = to_client_address(config.advertise)
     addresses = [address for address in config.join if address != own_address]
@@ -174,6 +175,7 @@ async def _fetch_member_lists(
                 node_pb2.ListMembersRequest(),
                 address=address,
                 operation="asking for the members",
+                credentials=connections.credentials,
                 timeout_s=_REQUEST_TIMEOUT_S,
             )
         except QuiesceError as error:
@@ -187,7 +189,7 @@ async def _fetch_member_lists(
 async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
     """Ask the leader for a vote until this node has one."""
     warned_at = time.monotonic()
-    async with AsyncClient(list(addresses)) as client:
+    async with AsyncClient(list(addresses), **get_daemon_credentials()) as client:
         while not is_voter(node_id, state):
             try:
                 await client.admin.promote_node(node_id)

@@ -34,6 +34,7 @@ from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
 from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce.v1.peer_pb2 import LogEntry, Membership
 from quiesce_core.base import durable_files
+from quiesce_core.server.daemon_certificate import find_command_credentials
 from quiesce_core.snapshot.history import generate_cluster_id
 
 _TABLE_SUFFIX = ".sst"
@@ -275,7 +276,9 @@ async def _fetch_all_statuses(cluster_id: str, members: Mapping[int, str]) -> di
 
 
 async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
-    async with open_channel(address) as channel:
+    credentials = find_command_credentials(address)
+    # PlainTextRefused must end the salvage, because it does not say that the node is down.
+    async with open_channel(address, credentials) as channel:
         try:
             return await call_unary(
                 NodeStub(channel).GetStatus,
@@ -283,6 +286,7 @@ async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceEr
                 address=address,
                 operation="asking whether it runs",
                 timeout_s=_STATUS_TIMEOUT_S,
+                credentials=credentials,
                 metadata=((CLUSTER_KEY, cluster_id),),
             )
         except QuiesceError as error:

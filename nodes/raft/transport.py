@@ -35,6 +35,7 @@ from quiesce.limits import (
 )
 from quiesce.rpc import tls
 from quiesce.v1.peer_pb2 import Failure, PeerHello
+from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.tls import (
     create_internal_client_context,
@@ -279,12 +280,12 @@ def _describe_connection_error(error: OSError) -> str:
 
 def check_own_certificate(node_id: int) -> None:
     """Check that this node does not use the certificate of another one. Raises WrongCertificate."""
-    credentials = tls.get_process_credentials()
-    if credentials is not None and credentials.directory is not None:
+    own_certificate = get_process_certificate()
+    if own_certificate is not None:
         # Imported here, because the library takes time to load, and nodes without certificates start faster.
         from quiesce_core.server.certificates import read_certificate_info
 
-        _check_certificate_name(read_certificate_info(credentials.directory / tls.CERTIFICATE).name, node_id)
+        _check_certificate_name(read_certificate_info(own_certificate.directory / CERTIFICATE).name, node_id)
 
 
 def _check_certificate_name(common_name: str, node_id: int) -> None:

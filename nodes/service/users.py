@@ -34,7 +34,7 @@ from quiesce.errors import (
     UserExists,
 )
 from quiesce.limits import TOKENS, USER_DATABASES
-from quiesce.rpc.tls import AUTHORIZATION, BEARER
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import access_pb2, access_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User

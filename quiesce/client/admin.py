@@ -19,6 +19,7 @@ from quiesce.client.connections import Connection, Request, Response, call_unary
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
+from quiesce.rpc.credentials import require_tls
 from quiesce.v1 import access_pb2, latency_pb2, node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import (
@@ -426,7 +427,10 @@ class AsyncAdmin:
 
 
 class AsyncUsers:
-    """Log-in, users and tokens. Use it as `AsyncClient.users`."""
+    """Log-in, users and tokens. Use it as `AsyncClient.users`.
+
+    Without TLS, a method that would send a password or a token raises SecretWithoutTls.
+    """
 
     def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
@@ -438,6 +442,7 @@ class AsyncUsers:
             LogInFailed: the user does not exist, is locked, or has another password.
             TooManyLogIns: there were too many attempts.
         """
+        require_tls(self._calls.connections.credentials, "password")
         request = arguments.build_message(access_pb2.LogInRequest, name=name, password=password)
         # Only users may ask for the members. So ask the nodes that the caller has named, which name the leader.
         addresses = deque(self._calls.router.seeds)
@@ -464,6 +469,8 @@ class AsyncUsers:
         Raises:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
         """
+        if token:
+            require_tls(self._calls.connections.credentials, "token")
         request = arguments.build_message(access_pb2.WhoAmIRequest, token=token)
         return await self._calls.call_any_node(lambda node: node.users.WhoAmI, request, "asking for the user")
 
@@ -486,6 +493,8 @@ class AsyncUsers:
         Raises:
             UserExists: there is a user with this name.
         """
+        if password:
+            require_tls(self._calls.connections.credentials, "password")
         request = arguments.build_message(
             access_pb2.CreateUserRequest, name=name, password=password, roles=roles, databases=databases
         )
@@ -525,6 +534,7 @@ class AsyncUsers:
             UnknownUser: there is no such user.
             LogInFailed: it is the caller's own password, and `old_password` is wrong.
         """
+        require_tls(self._calls.connections.credentials, "password")
         request = arguments.build_message(
             access_pb2.SetPasswordRequest, name=name, password=password, old_password=old_password
         )

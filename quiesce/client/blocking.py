@@ -8,6 +8,7 @@ import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextvars import Context
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
@@ -25,6 +26,7 @@ from quiesce.client.coordinator import (
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
 from quiesce.records import RID, Record
+from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
     from quiesce.sql.execution import CommandResult, WriteStatement
@@ -246,6 +248,7 @@ class Admin(Blocking[AsyncAdmin]):
     transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)
     hold_level = make_blocking_method(AsyncAdmin.hold_level)
     restore_node = make_blocking_iterator(AsyncAdmin.restore_node)
+    check_repository = make_blocking_method(AsyncAdmin.check_repository)
 
 
 class Users(Blocking[AsyncUsers]):
@@ -267,6 +270,7 @@ class AuditLog(Blocking[AsyncAuditLog]):
 
     list_entries = make_blocking_method(AsyncAuditLog.list_entries)
     verify = make_blocking_method(AsyncAuditLog.verify)
+    append = make_blocking_method(AsyncAuditLog.append)
 
 
 class Client(BlockingClient[AsyncClient]):
@@ -276,20 +280,35 @@ class Client(BlockingClient[AsyncClient]):
         self,
         addresses: str | Sequence[str],
         *,
+        ca: str | Path | None = None,
+        token: TokenSource | None = None,
+        insecure: bool = False,
         timeout_s: float = 10.0,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         name: str = "",
-        token: str = "",
     ) -> None:
         """Create a client. AsyncClient describes the arguments."""
         super().__init__(
             lambda: AsyncClient(
-                addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, name=name, token=token
+                addresses,
+                ca=ca,
+                token=token,
+                insecure=insecure,
+                timeout_s=timeout_s,
+                attempt_timeout_s=attempt_timeout_s,
+                name=name,
             )
         )
         self.admin = Admin(self._thread, self._async_client.admin)
         self.users = Users(self._thread, self._async_client.users)
         self.audit = AuditLog(self._thread, self._async_client.audit)
+
+    __init__.__doc__ = AsyncClient.__init__.__doc__
+
+    @property
+    def credentials(self) -> Credentials:
+        """The arguments `ca`, `token` and `insecure` with their defaults, for other clients of the same cluster."""
+        return self._async_client.credentials
 
     @property
     def cluster_id(self) -> str | None:
@@ -345,9 +364,24 @@ class CoordinatorClient(BlockingClient[CoordinatorClientT]):
 
     _async_class: type[CoordinatorClientT]
 
-    def __init__(self, addresses: str, *, timeout_s: float | None = None, idle_s: float | None = None) -> None:
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        *,
+        ca: str | Path | None = None,
+        token: TokenSource | None = None,
+        insecure: bool = False,
+        timeout_s: float | None = None,
+        idle_s: float | None = None,
+    ) -> None:
         """Create a client. AsyncCoordinatorClient describes the arguments."""
-        super().__init__(lambda: self._async_class(addresses, timeout_s=timeout_s, idle_s=idle_s))
+        super().__init__(
+            lambda: self._async_class(
+                addresses, ca=ca, token=token, insecure=insecure, timeout_s=timeout_s, idle_s=idle_s
+            )
+        )
+
+    __init__.__doc__ = AsyncCoordinatorClient.__init__.__doc__
 
 
 class Backups(CoordinatorClient[AsyncBackups]):

@@ -17,7 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from quiesce.client.batching import Batcher
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, split_addresses
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response
 from quiesce.client.routing import (
     DrainReported,
     MembersReported,
@@ -45,7 +45,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
-from quiesce.rpc.tls import resolve_credentials
+from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
 
 if TYPE_CHECKING:
@@ -59,16 +59,14 @@ class CallDispatcher:
     """The calls of one client to one cluster."""
 
     def __init__(
-        self, addresses: str | Sequence[str], *, timeout_s: float, attempt_timeout_s: float, token: str = ""
+        self, seeds: list[str], credentials: Credentials, *, timeout_s: float, attempt_timeout_s: float
     ) -> None:
         self.timeout_s = arguments.check_seconds("timeout_s", timeout_s)
         self._attempt_timeout_s = arguments.check_seconds("attempt_timeout_s", attempt_timeout_s)
         self._random = Random()  # noqa: S311  for load balancing, not for security
-        seeds = split_addresses(addresses)
         self._read_batcher, write_batcher = Batcher(), Batcher()
         self.connections = ConnectionPool(
-            lambda channel: Connection(channel, self._read_batcher, write_batcher),
-            resolve_credentials(",".join(seeds), token),
+            lambda channel: Connection(channel, self._read_batcher, write_batcher), credentials
         )
         self.router = Router(seeds, self._random)
         self.discovery = Discovery(self.router, self.connections)

@@ -9,11 +9,13 @@ import socket
 import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce.client import schema
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, Idempotency
+from quiesce.client.connections import split_addresses
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult, scan_batches
 from quiesce.client.writes import SessionWriter, check_batch
@@ -27,6 +29,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
@@ -60,25 +63,36 @@ class AsyncClient:
         self,
         addresses: str | Sequence[str],
         *,
+        ca: str | Path | None = None,
+        token: TokenSource | None = None,
+        insecure: bool = False,
         timeout_s: float = 10.0,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         name: str = "",
-        token: str = "",
     ) -> None:
         """Create a client. It connects on first use.
 
         Args:
             addresses: `host:port` of at least one node, as a list or separated by commas. The client finds the others.
+            ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
+                QUIESCE_CA, or else comes from the user's context with one of the addresses.
+            token: the token of a user, or a function that returns the current one. Empty: none. The default is
+                QUIESCE_TOKEN, or else comes from that context, unless it belongs to another authority than `ca`.
+            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
             timeout_s: seconds for a call with all its attempts.
             attempt_timeout_s: seconds after which the first attempt is given up and another node is asked; at most a
                 third of `timeout_s`. After a timeout, the next attempt gets more time.
             name: the name of this client. The cluster stores it with the client's sessions.
-            token: the token of a user, if the cluster has users (default: the token of this process, see
-                docs/guide/security.md).
+
+        Raises:
+            SecretWithoutTls: there is a token, but no TLS.
+            PlainTextRefused: an address may belong to another machine, and there is neither TLS nor `insecure`.
+            FileUnusable: the certificate, or the file with the contexts, cannot be read.
         """
         self.timeout_s = timeout_s
-        self.token = token
-        self._calls = CallDispatcher(addresses, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, token=token)
+        seeds = split_addresses(addresses)
+        credentials = resolve_credentials(",".join(seeds), ca=ca, token=token, insecure=insecure)
+        self._calls = CallDispatcher(seeds, credentials, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s)
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
         self.admin = AsyncAdmin(self._calls)
@@ -95,6 +109,11 @@ class AsyncClient:
         """Cancel running calls and close the connections."""
         await self._writes.close()
         await self._calls.close()
+
+    @property
+    def credentials(self) -> Credentials:
+        """The arguments `ca`, `token` and `insecure` with their defaults, for other clients of the same cluster."""
+        return self._calls.connections.credentials.copy()
 
     @property
     def cluster_id(self) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 import grpc.aio
@@ -12,8 +13,9 @@ import grpc.aio
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
-from quiesce.rpc import from_rpc_error, open_channel, tls
-from quiesce.rpc.tls import Credentials, Metadata
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
+from quiesce.rpc.tls import TrustedAuthorities
 from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.record_pb2 import ScanRequest
 
@@ -72,15 +74,16 @@ class ConnectionPool(Generic[Stub]):
 
     Args:
         connect: returns the services at the other end of a channel.
-        credentials: what the connections trust, and what the calls present. None: those of this process.
+        credentials: what the connections trust, and what the calls present.
     """
 
-    def __init__(self, connect: Callable[[grpc.aio.Channel], Stub], credentials: Credentials | None = None) -> None:
+    def __init__(self, connect: Callable[[grpc.aio.Channel], Stub], credentials: Credentials) -> None:
         # Sent with every call, so that a node of another cluster at the same address refuses it.
         self.metadata: Metadata = ()
         self.credentials = credentials
         self._connect = connect
-        self._authorities = credentials and credentials.load_authorities()
+        self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
+        self._trusted_certificates = b""
         self._by_address: dict[str, Stub] = {}
         # Also those from before a change of the trusted authorities, because some calls may still use them.
         self._channels: list[grpc.aio.Channel] = []
@@ -88,15 +91,15 @@ class ConnectionPool(Generic[Stub]):
 
     def get_connection(self, address: str) -> Stub:
         """Return the connection to an address."""
-        if self.credentials is not None and self._authorities != (authorities := self.credentials.load_authorities()):
+        if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
             # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
-            self._authorities = authorities
+            self._trusted_certificates = certificates
             self._by_address = {}
         connection = self._by_address.get(address)
         if connection is None:
             if self._closed:
                 raise RuntimeError("the client is closed")
-            self._channels.append(open_channel(address, self.credentials))
+            self._channels.append(open_channel(address, self.credentials, self._authorities))
             connection = self._by_address[address] = self._connect(self._channels[-1])
         return connection
 
@@ -159,7 +162,7 @@ _NOT_CONNECTED = "failed to connect to all addresses"
 
 
 def _to_typed_error(
-    rpc_error: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials | None
+    rpc_error: grpc.RpcError, address: str, operation: str, seconds: float, credentials: Credentials
 ) -> QuiesceError:
     error = from_rpc_error(rpc_error, addresses=address, seconds=seconds, operation=operation)
     detail = error.fields.get("detail", "")
@@ -171,7 +174,7 @@ def _to_typed_error(
     return error
 
 
-def _describe_connect_failure(detail: str, credentials: Credentials | None) -> str:
+def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
     """Return the useful part of gRPC's long message."""
     if "certificate has expired" in detail:
         return "its certificate has expired"
@@ -179,8 +182,10 @@ def _describe_connect_failure(detail: str, credentials: Credentials | None) -> s
         return "its certificate is not from the trusted authority"
     if "WRONG_VERSION_NUMBER" in detail:
         return "it does not use TLS"
-    if detail.endswith("Socket closed") and (credentials or tls.get_process_credentials()) is None:
-        return "Socket closed. If the cluster uses TLS, set QUIESCE_CA, or `certificates` for a daemon"
+    if detail.endswith("Socket closed") and not credentials["ca"]:
+        return (
+            "Socket closed. If the cluster uses TLS, set QUIESCE_CA, `ca=` in a program, or `certificates` for a daemon"
+        )
     return detail.rpartition(": ")[2]
 
 
@@ -191,16 +196,16 @@ async def call_unary(
     address: str,
     operation: str,
     timeout_s: float,
+    credentials: Credentials,
     metadata: Metadata = (),
-    credentials: Credentials | None = None,
 ) -> Response:
-    """Send a request and return the answer. Without `credentials`, the call presents those of this process.
+    """Send a request and return the answer.
 
     Raises:
         QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
     """
     try:
-        return await method(request, timeout=timeout_s, metadata=metadata + tls.build_auth_metadata(credentials))
+        return await method(request, timeout=timeout_s, metadata=metadata + build_auth_metadata(credentials))
     except grpc.aio.AioRpcError as rpc_error:
         raise _to_typed_error(rpc_error, address, operation, timeout_s, credentials) from None
 
@@ -213,18 +218,16 @@ async def read_stream(
     operation: str,
     first_timeout_s: float,
     idle_timeout_s: float,
+    credentials: Credentials,
     metadata: Metadata = (),
-    credentials: Credentials | None = None,
 ) -> AsyncGenerator[Response, None]:
     """Send a request and yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`.
-
-    Without `credentials`, the call presents those of this process.
 
     Raises:
         QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
     """
     # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-    stream = method(request, metadata=metadata + tls.build_auth_metadata(credentials))
+    stream = method(request, metadata=metadata + build_auth_metadata(credentials))
     timeout_s = first_timeout_s
     try:
         while True:

@@ -32,7 +32,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import MESSAGE_BYTES, WINDOW_BYTES
 from quiesce.records import arguments
-from quiesce.rpc.tls import resolve_credentials
+from quiesce.rpc.credentials import TokenSource, resolve_credentials
 from quiesce.v1 import (
     backup_pb2,
     backup_pb2_grpc,
@@ -94,18 +94,31 @@ class AsyncCoordinatorClient(Generic[Stub]):
     _idle_s = 180.0
 
     def __init__(
-        self, addresses: str, *, timeout_s: float | None = None, idle_s: float | None = None, token: str = ""
+        self,
+        addresses: str | Sequence[str],
+        *,
+        ca: str | Path | None = None,
+        token: TokenSource | None = None,
+        insecure: bool = False,
+        timeout_s: float | None = None,
+        idle_s: float | None = None,
     ) -> None:
         """Create a client.
 
         Args:
-            addresses: `host:port` of each coordinator, separated by commas.
+            addresses: `host:port` of each coordinator, as a list or separated by commas.
+            ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
+            token: the token of a user, or a function that returns the current one.
+            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
             timeout_s: seconds for a call (default: 10; 60 for Snapshots and Retention).
             idle_s: the maximum number of seconds between two answers of a stream (default: 180; 700 for Transfers).
-            token: the token of a user (default: the token of this process).
+
+        Raises:
+            SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
         """
         self._addresses = split_addresses(addresses)
-        self._connections = ConnectionPool(self._make_stub, resolve_credentials(",".join(self._addresses), token))
+        credentials = resolve_credentials(",".join(self._addresses), ca=ca, token=token, insecure=insecure)
+        self._connections = ConnectionPool(self._make_stub, credentials)
         self._timeout_s = self._timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
         self._idle_s = self._idle_s if idle_s is None else arguments.check_seconds("idle_s", idle_s)
         self._address = self._addresses[0]

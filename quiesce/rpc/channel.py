@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import grpc.aio
 
 from quiesce.limits import CHANNEL_OPTIONS
-from quiesce.rpc import tls
+from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials
+from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities
 
 
-def open_channel(address: str, credentials: tls.Credentials | None = None) -> grpc.aio.Channel:
+def open_channel(
+    address: str, credentials: Credentials | None = None, authorities: TrustedAuthorities | None = None
+) -> grpc.aio.Channel:
     """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
 
-    It trusts the authority of the credentials, or else that of this process. The calls must present them.
+    Args:
+        address: `host:port`.
+        credentials: what the channel trusts (default: as for a client). Each call must present the token itself.
+        authorities: the file `ca` of the credentials, if the caller has read it already.
+
+    Raises:
+        FileUnusable: the certificate of the authority cannot be read.
+        SecretWithoutTls, PlainTextRefused: the connection needs TLS.
     """
+    credentials = credentials or resolve_credentials(address)
+    # A client also connects to the addresses that nodes report, so the check at its creation is not enough.
+    check_connection_allowed(address, credentials)
     # Use a separate subchannel pool, because clients of different clusters must not share back-off.
     options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
-    tls_credentials = tls.create_channel_credentials(credentials)
-    if tls_credentials is None:
+    if not credentials["ca"]:
         return grpc.aio.insecure_channel(address, options=options)
-    options.append(("grpc.ssl_target_name_override", tls.DNS_NAME))
-    return grpc.aio.secure_channel(address, tls_credentials, options=options)
+    authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))
+    options.append(("grpc.ssl_target_name_override", DNS_NAME))
+    return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(authorities.load_certificates()), options)

@@ -12,9 +12,11 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from quiesce.addresses import INTERNAL_PORT_OFFSET
+from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce_core.base import parent_death
 from quiesce_core.daemon.process import NOTIFY_SOCKET
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE
 
 # The command belongs to the layer above: see docs/design.md. Without -P, Python searches the current directory first,
 # and a user's `nodes.py` there would hide our package.
@@ -24,8 +26,8 @@ _LINE_BYTES = 16 << 20
 _KILL_TIMEOUT_S = 5.0
 _TAIL_BYTES = 4096
 _EPHEMERAL_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-# The keys of repositories and the exemptions from encryption, and the certificate of the coordinator.
-_INHERITED_VARIABLES = frozenset((KEY_FILE_VARIABLE, PLAIN_VARIABLE, "QUIESCE_CERTIFICATES"))
+# The keys of repositories and the exemptions from encryption, and the credentials of the coordinator.
+_INHERITED_VARIABLES = frozenset((KEY_FILE_VARIABLE, PLAIN_VARIABLE, CERTIFICATES_VARIABLE, INSECURE_VARIABLE))
 
 
 class ChildCommand:

@@ -177,7 +177,7 @@ SECURITY_KEYS = (
         "Directory with ca.crt, tls.crt and tls.key (default: QUIESCE_CERTIFICATES).", "DIR",
     ),
     ConfigKey("insecure", parse_boolean, False,
-        "Without certificates, let other machines connect. They have all rights.", FLAG),
+        "Without certificates, talk to other machines. They have all rights.", FLAG),
 )  # fmt: skip
 
 

@@ -18,9 +18,9 @@ from typing import Any
 
 import structlog
 
-from quiesce.rpc.tls import ignore_contexts, use_certificates
 from quiesce.text import escape_control_characters, escape_to_single_line
 from quiesce_core.server.access import AUDIT_EVENT
+from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_core.server.tls import check_own_certificate
 
 # The file descriptor. A test may have replaced `sys.stderr` with an object that has none.
@@ -31,6 +31,8 @@ def run_daemon_process(
     daemon: Callable[[], Coroutine[Any, Any, None]],
     certificates: Path | None,
     new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
+    *,
+    insecure: bool = False,
 ) -> None:
     """Run a daemon in this process until it ends. Raises its errors.
 
@@ -38,10 +40,12 @@ def run_daemon_process(
         daemon: the daemon, which handles SIGINT and SIGTERM itself.
         certificates: the directory of the process' certificates; None: connections are not encrypted.
         new_loop: creates the event loop (default: the one of asyncio).
+        insecure: without certificates, the daemon may call other machines.
     """
     # If the process crashes, or systemd aborts it because it hangs, show where each thread is.
     faulthandler.enable(_STDERR)
-    ignore_contexts()
+    if insecure:
+        allow_plain_text()
     if certificates is not None:
         use_certificates(certificates)
         check_own_certificate()
@@ -90,6 +94,14 @@ def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
+    logging.getLogger("quiesce").handlers = [_ClientLogHandler()]
+
+
+class _ClientLogHandler(logging.Handler):
+    """Writes the lines of the client library, which does not know structlog, in the format of the daemon."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        structlog.get_logger(record.name).log(record.levelno, record.getMessage())
 
 
 _BURST = 20

@@ -28,7 +28,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, NotLeader, QuiesceError, wrap_errors_after_change
-from quiesce.rpc.tls import AUTHORIZATION, BEARER
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import (
     RIGHT_AUDIT,

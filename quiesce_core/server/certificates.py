@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quiesce.errors import FileUnusable, InvalidRequest
-from quiesce.rpc.tls import AUTHORITY, CERTIFICATE, DNS_NAME, KEY, read_file
+from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import write_user_file
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import get_dns_names
 
 _AUTHORITY_KEY = "ca.key"

@@ -9,8 +9,9 @@ import grpc
 import structlog
 
 from quiesce.errors import FileUnusable, NotAuthenticated
-from quiesce.rpc.tls import CERTIFICATE, KEY, get_process_credentials, read_file
+from quiesce.rpc.tls import read_file, warn_reload_failed
 from quiesce_core.server.access import Authorizer
+from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
 
 _log = structlog.get_logger(__name__)
 # A port for clients replaces its certificate when no connection has begun for this time: see
@@ -18,20 +19,17 @@ _log = structlog.get_logger(__name__)
 _REPLACE_DELAY_S = 1.0
 
 
-def _warn_reload_failed(error: Exception) -> None:
-    _log.warning("changed certificates are not used yet, but those from before", error=str(error))
-
-
 def diagnose_own_certificate() -> str:
     """Return the reason why other daemons refuse the certificate of this one. Empty: there is none to be seen here."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
+    own_certificate = get_process_certificate()
+    if own_certificate is None:
         return ""
     from quiesce_core.server.signed_tokens import sign_token, verify_token
 
     try:
         verify_token(
-            sign_token(credentials.directory / CERTIFICATE, credentials.directory / KEY), credentials.load_authorities()
+            sign_token(own_certificate.directory / CERTIFICATE, own_certificate.directory / KEY),
+            own_certificate.authorities.load_certificates(),
         )
     except (NotAuthenticated, FileUnusable) as error:
         return error.fields["detail"]
@@ -46,22 +44,22 @@ def check_own_certificate() -> None:
 
 def create_authorizer() -> Authorizer | None:
     """Return the guard for a server of this process, or None if its connections are not encrypted."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
+    own_certificate = get_process_certificate()
+    if own_certificate is None:
         return None
-    return Authorizer(credentials.load_authorities)
+    return Authorizer(own_certificate.authorities.load_certificates)
 
 
 def read_certificate_expiry_s() -> float | None:
     """Return when the certificate of this process expires, in Unix seconds. None: it has none, or none can be read."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
+    own_certificate = get_process_certificate()
+    if own_certificate is None:
         return None
     # Imported here, because it takes 100 ms.
     from cryptography import x509
 
     try:
-        certificate = x509.load_pem_x509_certificate(read_file(credentials.directory / CERTIFICATE))
+        certificate = x509.load_pem_x509_certificate(read_file(own_certificate.directory / CERTIFICATE))
     except (FileUnusable, ValueError):
         return None
     return certificate.not_valid_after_utc.timestamp()
@@ -69,10 +67,10 @@ def read_certificate_expiry_s() -> float | None:
 
 def create_server_credentials() -> grpc.ServerCredentials | None:
     """Return the credentials of a port for clients, or None for plain text."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
+    own_certificate = get_process_certificate()
+    if own_certificate is None:
         return None
-    directory = credentials.directory
+    directory = own_certificate.directory
 
     def read_key_and_certificate() -> tuple[bytes, bytes]:
         return read_file(directory / KEY), read_file(directory / CERTIFICATE)
@@ -94,7 +92,7 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
                 active_pair = read_key_and_certificate()
                 return grpc.ssl_server_certificate_configuration([active_pair])
         except FileUnusable as error:
-            _warn_reload_failed(error)
+            warn_reload_failed(error)
         finally:
             last_handshake_s = time.monotonic()
         return None
@@ -107,13 +105,13 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
 
 def create_internal_server_context() -> ssl.SSLContext | None:
     """Return the context of an internal port, or None for plain text. Callers must have a certificate, too."""
-    credentials = get_process_credentials()
-    if credentials is None or credentials.directory is None:
+    own_certificate = get_process_certificate()
+    if own_certificate is None:
         return None
-    context = credentials.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
+    context = own_certificate.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
 
     def reload_ssl_context(connection: ssl.SSLObject, _name: str | None, _old_context: ssl.SSLContext) -> None:
-        connection.context = credentials.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
+        connection.context = own_certificate.load_ssl_context(ssl.PROTOCOL_TLS_SERVER)
 
     context.sni_callback = reload_ssl_context
     return context
@@ -121,5 +119,5 @@ def create_internal_server_context() -> ssl.SSLContext | None:
 
 def create_internal_client_context() -> ssl.SSLContext | None:
     """Return the context for a connection to an internal port, or None for plain text."""
-    credentials = get_process_credentials()
-    return None if credentials is None else credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
+    own_certificate = get_process_certificate()
+    return None if own_certificate is None else own_certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)

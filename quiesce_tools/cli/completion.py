@@ -14,7 +14,7 @@ from click.shell_completion import CompletionItem
 
 from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, AsyncSnapshots
 from quiesce.errors import QuiesceError
-from quiesce_tools.cli.options import resolve_addresses
+from quiesce_tools.cli.options import find_credentials, resolve_addresses
 
 _TIMEOUT_S = 0.5
 
@@ -43,14 +43,16 @@ def complete_files(_ctx: click.Context, _param: click.Parameter, incomplete: str
 @_make_completer
 async def complete_databases(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a database."""
-    async with AsyncClient(resolve_addresses(ctx, "cluster")) as client:
+    addresses = resolve_addresses(ctx, "cluster")
+    async with AsyncClient(addresses, **find_credentials(addresses, ctx)) as client:
         return [database.name for database in await client.list_databases()]
 
 
 @_make_completer
 async def complete_nodes(ctx: click.Context) -> Iterable[object]:
     """Complete the id of a node."""
-    async with AsyncClient(resolve_addresses(ctx, "cluster")) as client:
+    addresses = resolve_addresses(ctx, "cluster")
+    async with AsyncClient(addresses, **find_credentials(addresses, ctx)) as client:
         return [member.node_id for member in (await client.admin.members()).members]
 
 
@@ -65,19 +67,22 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
     repository = ctx.params.get("repository") or ""
     if repository and not is_repository_name(repository):
         return [LATEST, *sorted(open_repository(repository).list_snapshot_ids(), reverse=True)]
-    async with AsyncSnapshots(resolve_addresses(ctx, "coordinator")) as snapshots:
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncSnapshots(addresses, **find_credentials(addresses, ctx)) as snapshots:
         return [LATEST, *sorted((summary.id for summary in await snapshots.list(repository)), reverse=True)]
 
 
 @_make_completer
 async def complete_jobs(ctx: click.Context) -> Iterable[object]:
     """Complete the id of a backup, the newest first."""
-    async with AsyncBackups(resolve_addresses(ctx, "coordinator")) as backups:
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncBackups(addresses, **find_credentials(addresses, ctx)) as backups:
         return [job.id for job in await backups.list()]
 
 
 @_make_completer
 async def complete_policies(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a policy."""
-    async with AsyncPolicies(resolve_addresses(ctx, "coordinator")) as client:
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncPolicies(addresses, **find_credentials(addresses, ctx)) as client:
         return [policy.spec.name for policy in await client.list()]

@@ -9,7 +9,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel
-from quiesce.rpc.tls import resolve_credentials
+from quiesce_tools.cli.options import find_credentials
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 
@@ -27,7 +27,7 @@ async def fetch_serving_status(
     address: str, service: str, timeout_s: float
 ) -> health_pb2.HealthCheckResponse.ServingStatus:
     """Return the status of a gRPC service of a daemon. Raises a QuiesceError if the daemon does not answer."""
-    channel = open_channel(address, resolve_credentials(address))
+    channel = open_channel(address, find_credentials(address))
     try:
         response = await health_pb2_grpc.HealthStub(channel).Check(
             health_pb2.HealthCheckRequest(service=service), timeout=timeout_s

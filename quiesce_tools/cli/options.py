@@ -6,16 +6,19 @@ import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
-from quiesce.contexts import ClusterContext, prefer_context, read_contexts
+from quiesce.contexts import ClusterContext, read_contexts
 from quiesce.text import parse_duration_ms, parse_size_bytes
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
 from quiesce_tools.cli.output import FORMATS, Output
+
+if TYPE_CHECKING:
+    from quiesce.rpc.credentials import Credentials
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Value = TypeVar("Value")
@@ -146,7 +149,6 @@ def resolve_addresses(ctx: click.Context, option_name: str) -> str:
     They come from the option, from --context, from the environment, or from the current context, in this order.
     """
     context_name = ctx.meta.get(_CONTEXT_KEY, "")
-    prefer_context(context_name)
     if explicit_addresses := ctx.meta.get(_EXPLICIT_ADDRESS_KEY + option_name):
         return str(explicit_addresses)
     if not context_name and (addresses := os.environ.get(f"QUIESCE_{option_name.upper()}")):
@@ -159,18 +161,31 @@ def resolve_addresses(ctx: click.Context, option_name: str) -> str:
     return addresses
 
 
+def get_selected_context(ctx: click.Context | None = None) -> str:
+    """Return the value of `--context` of a command (default: the running one). Empty: it was not given."""
+    ctx = ctx or click.get_current_context(silent=True)
+    return "" if ctx is None else str(ctx.meta.get(_CONTEXT_KEY, ""))
+
+
+def find_credentials(addresses: str, ctx: click.Context | None = None) -> Credentials:
+    """Return the credentials with which a command (default: the running one) calls daemons. Raises FileUnusable."""
+    from quiesce_core.server.daemon_certificate import find_command_credentials
+
+    return find_command_credentials(addresses, get_selected_context(ctx))
+
+
 def add_cluster_id_option(function: Decorated) -> Decorated:
     """Add `--cluster-id`, passed as `cluster_id: str`. Every command that accepts `latest` needs it."""
     help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several histories."
     return click.option("--cluster-id", default="", metavar="NAME|ID", help=help_text)(function)
 
 
-def fetch_cluster_id(addresses: str) -> str:
+def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
     """Return the id of the cluster that answers at these addresses; empty if none does."""
     from quiesce.client import Client
     from quiesce.errors import QuiesceError
 
-    with Client(addresses, timeout_s=_CLUSTER_ID_TIMEOUT_S) as client:
+    with Client(addresses, timeout_s=_CLUSTER_ID_TIMEOUT_S, **credentials) as client:
         try:
             return client.admin.members().cluster_id
         except QuiesceError:
@@ -185,7 +200,7 @@ def check_context_cluster_id(context_name: str, context: ClusterContext) -> None
     """
     from quiesce.errors import ContextOutdated
 
-    actual_id = fetch_cluster_id(context.cluster)
+    actual_id = fetch_cluster_id(context.cluster, find_credentials(context.cluster))
     if actual_id and actual_id != context.cluster_id:
         raise ContextOutdated(
             context=context_name, expected=context.cluster_id, actual=actual_id, addresses=context.cluster
@@ -276,7 +291,7 @@ def _select_context(ctx: click.Context, _param: click.Parameter, value: str | No
     if value is not None:
         ctx.meta[_CONTEXT_KEY] = value
         # Like QUIESCE_CLUSTER, they may be for another cluster.
-        for name in ("QUIESCE_CA", "QUIESCE_TOKEN"):
+        for name in ("QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"):
             os.environ.pop(name, None)
 
 

@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
 from quiesce.errors import QuiesceError, UnknownRepository
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
+from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.policy_pb2 import Policy
@@ -68,11 +69,11 @@ class SnapshotInventory:
 class BackupReader:
     """Reads from the coordinator with the rights of one user."""
 
-    def __init__(self, addresses: str, token: str) -> None:
-        self._backups = AsyncBackups(addresses, token=token)
-        self._policies = AsyncPolicies(addresses, token=token)
-        self._snapshots = AsyncSnapshots(addresses, token=token, timeout_s=STATUS_REQUEST_S)
-        self._retention = AsyncRetention(addresses, token=token, timeout_s=STATUS_REQUEST_S)
+    def __init__(self, addresses: str, credentials: Credentials) -> None:
+        self._backups = AsyncBackups(addresses, **credentials)
+        self._policies = AsyncPolicies(addresses, **credentials)
+        self._snapshots = AsyncSnapshots(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
+        self._retention = AsyncRetention(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 

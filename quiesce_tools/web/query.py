@@ -13,7 +13,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import DeadlineExceeded, NotAuthenticated, ServerOverloaded
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
 from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
-from quiesce.rpc.tls import AUTHORIZATION, BEARER, resolve_credentials
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
@@ -39,11 +39,12 @@ class QueryService(query_pb2_grpc.QueryServicer):
     def __init__(self, sessions: WebSessions, cluster: str, shared: AsyncClient) -> None:
         self._sessions = sessions
         self._cluster = cluster
-        self._shared = None if resolve_credentials(cluster) else shared
+        self._shared = None if shared.credentials["ca"] else shared
+        self._credentials = shared.credentials
         self._statement_slots = asyncio.Semaphore(HTTP_STATEMENTS)
 
     def _create_client(self, token: str) -> AsyncClient:
-        return AsyncClient(self._cluster, name="web, gRPC", token=token)
+        return AsyncClient(self._cluster, name="web, gRPC", **self._credentials | {"token": token})
 
     async def Select(  # noqa: N802
         self, request: query_pb2.SelectRequest, context: Context

@@ -46,7 +46,7 @@ from quiesce.limits import (
     HTTP_STATEMENTS,
     HTTP_TRANSFER_S,
 )
-from quiesce.rpc import tls
+from quiesce.rpc.credentials import Credentials
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.web.databases import (
     ORIENTDB_VERSION,
@@ -177,7 +177,7 @@ class WebServer:
         # It has the rights of this process, and is only used to list the databases and to check passwords.
         self._client = client
         self._cluster = cluster
-        self._has_users = tls.resolve_credentials(cluster) is not None
+        self._has_users = bool(client.credentials["ca"])
         self._secret = secrets.token_bytes(32)
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
@@ -202,7 +202,9 @@ class WebServer:
                 token = await self._client.users.log_in(user, password)
             except LogInFailed:
                 return None
-            client = AsyncClient(self._cluster, name=f"web, {user}", token=token.token)
+            client = AsyncClient(
+                self._cluster, name=f"web, {user}", **self._client.credentials | {"token": token.token}
+            )
             self.sessions.add_login(secret, client)
         self.sessions.retain_client(client, cleanup)
         return client
@@ -489,6 +491,7 @@ async def serve_web(
     cluster: str,
     address: str,
     *,
+    credentials: Credentials,
     coordinator: str = "",
     names: frozenset[str],
     studio: Path | None,
@@ -502,6 +505,7 @@ async def serve_web(
     Args:
         cluster: addresses of the cluster's nodes.
         address: `host:port` to listen on.
+        credentials: those of this process. The clients of users differ only in their tokens.
         coordinator: addresses of the coordinators, for the status page. Empty: it shows no backups.
         names: host names that browsers may use.
         studio: the archive of OrientDB Studio.
@@ -514,12 +518,10 @@ async def serve_web(
         AddressInUse, FileUnusable: the server cannot start.
     """
     files = None if studio is None else Studio(studio)
-    # A log-in creates a client, which must find the same credentials as at the start.
-    tls.pin_credentials(cluster)
     stop = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
-    async with AsyncClient(cluster, name=f"web {address}") as client:
+    async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         listener = open_listening_socket(address)
         web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)
         config = uvicorn.Config(

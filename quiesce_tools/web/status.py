@@ -162,7 +162,7 @@ class StatusPage:
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
         client = request.session.client
         if client not in self._readers:
-            self._readers[client] = BackupReader(self._coordinator, client.token)
+            self._readers[client] = BackupReader(self._coordinator, client.credentials)
         return self._readers[client]
 
 

@@ -1199,11 +1199,25 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"_is_stored_outcome(error)": "not error.retryable"},
     ),
     Mutant(
-        "a-server-forgets-its-context",
-        breaks="no user can log in to `quiesce web` after its context was removed",
-        kill="pytest tests/unit/quiesce_tools/cli/test_contexts.py -k from_its_start",
-        where="quiesce.rpc.tls:pin_credentials",
-        changes={"_process_credentials = resolve_credentials(addresses)": "pass"},
+        "a-token-is-sent-in-plain-text",
+        breaks="anyone who can read the traffic gets the token or the password",
+        kill="pytest tests/unit/quiesce/client/test_credentials.py -k secret",
+        where="quiesce.rpc.credentials:require_tls",
+        changes={'not credentials["ca"]': "False"},
+    ),
+    Mutant(
+        "a-reported-address-is-not-checked",
+        breaks="a client of this machine follows its node to another machine, in plain text",
+        kill="pytest tests/unit/quiesce/client/test_credentials.py -k reported",
+        where="quiesce.rpc.channel:open_channel",
+        changes={"check_connection_allowed(address, credentials)": "pass"},
+    ),
+    Mutant(
+        "a-default-token-goes-to-any-cluster",
+        breaks="one cluster gets the token for another cluster",
+        kill="pytest tests/unit/quiesce/client/test_credentials.py -k another_authority",
+        where="quiesce.rpc.credentials:resolve_credentials",
+        changes={'read_file(Path(defaults["ca"])) == read_file(Path(ca))': "True"},
     ),
     # Names, ids and histories.
     Mutant(

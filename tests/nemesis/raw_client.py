@@ -18,6 +18,7 @@ from quiesce.v1.record_pb2 import (
     WriteRequest,
     WriteResponse,
 )
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.nemesis.nodes import Nodes
 
 STALE = record_pb2.READ_CONSISTENCY_STALE
@@ -31,7 +32,7 @@ class RawClient:
         self._nodes = nodes
         self._addresses = nodes.addresses
         self._random = random
-        self._connections = ConnectionPool(Connection)
+        self._connections = ConnectionPool(Connection, get_daemon_credentials())
 
     async def close(self) -> None:
         await self._connections.close()
@@ -43,13 +44,27 @@ class RawClient:
         address = self._addresses[node]
         call = self._connections.get_connection(address).node.GetStatus
         request = node_pb2.GetStatusRequest()
-        return await connections.call_unary(call, request, address=address, operation="status", timeout_s=timeout_s)
+        return await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="status",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
 
     async def transfer(self, leader: int, to: int, timeout_s: float = 5.0) -> int:
         address = self._addresses[leader]
         call = self._connections.get_connection(address).node.TransferLeadership
         request = node_pb2.TransferLeadershipRequest(to_node_id=to)
-        answer = await connections.call_unary(call, request, address=address, operation="transfer", timeout_s=timeout_s)
+        answer = await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="transfer",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
         return answer.leader_id
 
     async def get(
@@ -63,24 +78,52 @@ class RawClient:
         address = self._addresses[node]
         request = record_pb2.GetRequest(database=database, ids=[rid.to_proto() for rid in ids], consistency=consistency)
         call = self._connections.get_connection(address).records.Get
-        return await connections.call_unary(call, request, address=address, operation="get", timeout_s=timeout_s)
+        return await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="get",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
 
     async def lookup(self, node: int, database: str, index: str, key: bytes, timeout_s: float = 2.0) -> LookupResponse:
         address = self._addresses[node]
         request = record_pb2.LookupRequest(database=database, index_name=index, keys=[key], consistency=LINEARIZABLE)
         call = self._connections.get_connection(address).records.Lookup
-        return await connections.call_unary(call, request, address=address, operation="lookup", timeout_s=timeout_s)
+        return await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="lookup",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
 
     async def write(self, node: int, request: WriteRequest, timeout_s: float = 3.0) -> WriteResponse:
         address = self._addresses[node]
         call = self._connections.get_connection(address).records.Write
-        return await connections.call_unary(call, request, address=address, operation="write", timeout_s=timeout_s)
+        return await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="write",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
 
     async def open_session(self, node: int, timeout_s: float = 3.0) -> OpenSessionResponse:
         address = self._addresses[node]
         call = self._connections.get_connection(address).records.OpenSession
         request = record_pb2.OpenSessionRequest(client="nemesis")
-        return await connections.call_unary(call, request, address=address, operation="session", timeout_s=timeout_s)
+        return await connections.call_unary(
+            call,
+            request,
+            address=address,
+            operation="session",
+            timeout_s=timeout_s,
+            credentials=self._connections.credentials,
+        )
 
     async def scan(
         self, node: int, database: str, consistency: ReadConsistency.ValueType, timeout_s: float = 5.0
@@ -94,5 +137,6 @@ class RawClient:
             operation="scan",
             first_timeout_s=timeout_s,
             idle_timeout_s=timeout_s,
+            credentials=self._connections.credentials,
         )
         return [batch async for batch in batches]

@@ -12,31 +12,39 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import TracebackType
 from typing import Self
+from unittest import mock
 
 import pytest
 
 from quiesce import Backups, Client, Snapshots
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import MembershipChangeRefused, QuiesceError
-from quiesce.rpc import tls
 from quiesce.v1 import node_pb2
+from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.daemon import Daemon, until
+
+CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
 
 
 def use_test_certificate(directory: Path) -> None:
     """Give this process, and all processes that it starts, one certificate: connections are encrypted from now on."""
     create_authority(directory)
     issue_certificate(directory, "tests", directory / "tests", days=2)
-    os.environ["QUIESCE_CERTIFICATES"] = str(directory / "tests")
+    # Daemons and commands sign their tokens. The client library cannot, so it gets one that outlasts the tests.
+    with mock.patch.object(signed_tokens, "_TOKEN_TTL_S", 86_400):
+        token = signed_tokens.sign_token(directory / "tests" / "tls.crt", directory / "tests" / "tls.key")
+    values = (str(directory / "tests"), str(directory / "ca.crt"), token)
+    os.environ.update(zip(CREDENTIAL_VARIABLES, values, strict=True))
 
 
 @contextlib.contextmanager
 def without_test_certificate() -> Iterator[None]:
     """Forget the certificate. Without a context, connections are plain text then."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.delenv("QUIESCE_CERTIFICATES", raising=False)
-        patch.setattr(tls, "_process_credentials", None)
+        for name in CREDENTIAL_VARIABLES:
+            patch.delenv(name, raising=False)
         yield
 
 
@@ -151,13 +159,13 @@ class Cluster:
         return ",".join(self.members.values())
 
     def client(self, *, timeout_s: float = 30.0) -> Client:
-        return Client(self.addresses, timeout_s=timeout_s)
+        return Client(self.addresses, timeout_s=timeout_s, **get_daemon_credentials())
 
     def backups(self, *, timeout_s: float = 30.0) -> Backups:
-        return Backups(self.coordinator_address, timeout_s=timeout_s)
+        return Backups(self.coordinator_address, timeout_s=timeout_s, **get_daemon_credentials())
 
     def snapshots(self) -> Snapshots:
-        return Snapshots(self.coordinator_address)
+        return Snapshots(self.coordinator_address, **get_daemon_credentials())
 
     def __enter__(self) -> Self:
         try:

@@ -8,13 +8,16 @@ import functools
 import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Self, TypeVar, cast
 
 import grpc
 
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel, tls
+from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import PATIENCE
 
@@ -41,8 +44,8 @@ class _Identified:
     def _method(self, make: Callable[..., Any], *arguments: Any, **options: Any) -> Callable[..., Any]:
         method = make(*arguments, **options)
 
-        def call(*request: Any, metadata: tls.Metadata = (), **limits: Any) -> Any:
-            return method(*request, metadata=metadata + tls.build_auth_metadata(None), **limits)
+        def call(*request: Any, metadata: Metadata = (), **limits: Any) -> Any:
+            return method(*request, metadata=metadata + build_auth_metadata(get_daemon_credentials()), **limits)
 
         return call
 
@@ -50,7 +53,8 @@ class _Identified:
 @contextlib.contextmanager
 def blocking_channel(address: str, *, service_config: Mapping[str, Any] | None = None) -> Iterator[grpc.Channel]:
     """Open a channel for blocking calls that present the certificate of the tests."""
-    credentials = tls.create_channel_credentials()
+    ca = get_daemon_credentials()["ca"]
+    credentials = grpc.ssl_channel_credentials(Path(ca).read_bytes()) if ca else None
     options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1)]
     if service_config:
         options.append(("grpc.service_config", json.dumps(service_config)))
@@ -68,7 +72,7 @@ class RawNode:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self._channel = cast("grpc.aio.Channel", _Identified(open_channel(address)))
+        self._channel = cast("grpc.aio.Channel", _Identified(open_channel(address, get_daemon_credentials())))
         self.node = node_pb2_grpc.NodeStub(self._channel)
         self.records = record_pb2_grpc.RecordsStub(self._channel)
         self.databases = database_pb2_grpc.DatabasesStub(self._channel)

@@ -28,7 +28,8 @@ from quiesce.client import calls
 from quiesce.client.statements import ClientDatabase
 from quiesce.errors import LeaseInUse, OutOfService
 from quiesce.records import create
-from quiesce.rpc import from_rpc_error, tls
+from quiesce.rpc import from_rpc_error
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1 import access_pb2, audit_pb2, backup_pb2, database_pb2, query_pb2, record_pb2
 from quiesce.v1.audit_pb2_grpc import AuditStub
 from quiesce.v1.database_pb2_grpc import DatabasesStub
@@ -338,7 +339,7 @@ def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> 
         fill_class(client, "large", "Page", records, 16_000)
         channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{web.grpc_port}"))
         select = query_pb2.SelectRequest(database="large", statement="SELECT FROM Page")
-        batches = QueryStub(channel).Select(select, metadata=((tls.AUTHORIZATION, f"{tls.BEARER}{web.token}"),))
+        batches = QueryStub(channel).Select(select, metadata=((AUTHORIZATION, f"{BEARER}{web.token}"),))
         command = [sys.executable, "-m", "quiesce_tools", "export", "large", "-", "--cluster", cluster.addresses]
         export = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         readers: dict[str, Iterator[object]] = {

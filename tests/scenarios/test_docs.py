@@ -18,7 +18,7 @@ import pytest
 
 from quiesce.errors import ExitCode, NodeRemoved
 from tests.s3_server import running_s3
-from tests.scenarios.cluster import free_port_range
+from tests.scenarios.cluster import CREDENTIAL_VARIABLES, free_port_range
 from tests.scenarios.console import Step, program, section, steps, with_ports
 from tests.scenarios.daemon import Daemon
 
@@ -45,7 +45,7 @@ class Reader:
             (directory / name).symlink_to(root / name)
         # A reader has no certificate of the tests.
         self._environment = {
-            **{name: value for name, value in os.environ.items() if name != "QUIESCE_CERTIFICATES"},
+            **{name: value for name, value in os.environ.items() if name not in CREDENTIAL_VARIABLES},
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "XDG_CONFIG_HOME": str(directory / "config"),
             "QUIESCE_CLUSTER": ",".join(f"127.0.0.1:{first + node}" for node in (1, 2, 3)),

@@ -37,8 +37,7 @@ def nobody(cluster: Cluster) -> Iterator[str]:
 
 
 def channel_to(address: str) -> grpc.Channel:
-    credentials = tls.create_channel_credentials()
-    assert credentials is not None
+    credentials = grpc.ssl_channel_credentials(Path(os.environ["QUIESCE_CA"]).read_bytes())
     return grpc.secure_channel(address, credentials, options=[("grpc.ssl_target_name_override", tls.DNS_NAME)])
 
 

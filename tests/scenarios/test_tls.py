@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import create
+from quiesce import Client, create
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError, WrongCertificate
 from quiesce.rpc import tls
@@ -42,19 +42,10 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUIESCE_KEY_FILE", str(key))
         patch.setenv("QUIESCE_CERTIFICATES", str(certificates / "daemon"))
-        patch.setattr(tls, "_process_credentials", None)
         cluster = Cluster(directory, node_options=options, coordinator_options=options)
         create_repository(str(cluster.repository), {"cluster": key.read_text()}, 1)
         with cluster:
             yield cluster
-
-
-def trusting(authority: Path | None, patch: pytest.MonkeyPatch) -> None:
-    """Let this process trust another authority, or none."""
-    patch.setattr(tls, "_process_credentials", None)
-    patch.delenv("QUIESCE_CERTIFICATES")
-    if authority is not None:
-        patch.setenv("QUIESCE_CA", str(authority))
 
 
 def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster) -> None:
@@ -69,22 +60,18 @@ def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster)
     assert run(["drills", "run", "latest", "--coordinator", cluster.coordinator_address]) == 0
 
 
-def refused_with(cluster: Cluster, reason: str) -> bool:
+def refused_with(cluster: Cluster, ca: str | Path, reason: str) -> bool:
     """Return whether a client gets an error that names this reason. It must get an error."""
-    with cluster.client(timeout_s=3) as client, pytest.raises(QuiesceError) as refusal:
+    with Client(cluster.addresses, ca=ca, timeout_s=3) as client, pytest.raises(QuiesceError) as refusal:
         client.admin.members()
     return reason in str(refusal.value)
 
 
-def test_clients_without_the_authority_are_refused_with_the_reason(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clients_without_the_authority_are_refused_with_the_reason(cluster: Cluster, tmp_path: Path) -> None:
     create_authority(tmp_path)
-    for authority, reason in ((None, "set QUIESCE_CA"), (tmp_path / "ca.crt", "not from the trusted authority")):
-        with monkeypatch.context() as patch:
-            trusting(authority, patch)
-            # The client cannot say more than what it has found out in its time.
-            until(partial(refused_with, cluster, reason), 10, f"a client is refused: {reason}")
+    for authority, reason in (("", "set QUIESCE_CA"), (tmp_path / "ca.crt", "not from the trusted authority")):
+        # The client cannot say more than what it has found out in its time.
+        until(partial(refused_with, cluster, authority, reason), 10, f"a client is refused: {reason}")
 
 
 def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(cluster: Cluster, tmp_path: Path) -> None:

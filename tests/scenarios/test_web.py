@@ -18,7 +18,8 @@ import pytest
 
 from quiesce import AsyncClient
 from quiesce.limits import HTTP_TRANSFERS
-from quiesce.rpc import from_rpc_error, tls
+from quiesce.rpc import from_rpc_error
+from quiesce.rpc.credentials import Metadata
 from quiesce.v1 import access_pb2, query_pb2_grpc
 from quiesce.v1.query_pb2 import CommandRequest, CommandResponse, SelectRequest
 from quiesce_core.orientdb import export_database
@@ -122,7 +123,7 @@ def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -
             client.users.revoke_tokens(name, token.info.id)
 
 
-def bearer(token: str) -> tls.Metadata:
+def bearer(token: str) -> Metadata:
     return (("authorization", f"Bearer {token}"),) if token else ()
 
 

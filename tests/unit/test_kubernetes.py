@@ -123,6 +123,8 @@ def started(monkeypatch: pytest.MonkeyPatch, directory: Path, members: MemberLis
     monkeypatch.setattr(os, "execvp", lambda _, words: found.append(words))
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
+    # The directory of the certificates only exists in a pod.
+    monkeypatch.setattr("quiesce_core.server.daemon_certificate.get_daemon_credentials", dict)
     assert command == ["python3", "/etc/quiesce/start_node.py"]
     runpy.run_path(str(FOLDER / "start_node.py"))
     return found[0]

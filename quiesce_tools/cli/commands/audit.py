@@ -12,7 +12,7 @@ from quiesce.client import Client
 from quiesce.errors import AuditLogChanged
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -69,7 +69,7 @@ def list_entries(output: Output, since: int, user: str, call: str, about: str, c
     It has log-ins, refused calls, and calls that change databases, backups, nodes or users. Entries are kept for 90
     days.
     """
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
         entries = [
             entry
             for entry in client.audit.list_entries(since_ms=since)
@@ -122,7 +122,7 @@ def verify_audit_log(output: Output, expected_hash: str, cluster: str) -> None:
     node could write the whole log again. To find this, keep the printed hash on another machine, and give it to
     --contains later.
     """
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
         entries, unverified_nodes = client.audit.verify()
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
         raise AuditLogChanged(detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted")

@@ -31,6 +31,7 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
+    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import format_job_state, job_to_json, summary_to_json
@@ -102,7 +103,7 @@ def run_backup(
     after Ctrl-C. `quiesce jobs` shows it.
     """
     drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
-    with Backups(coordinator) as backups:
+    with Backups(coordinator, **find_credentials(coordinator)) as backups:
         if dry_run:
             preview_backup(output, backups, databases, node_id or 0, drain_mode)
             return
@@ -178,7 +179,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.reread_why}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
-    with Snapshots(coordinator) as snapshots:
+    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(job.snapshot_id, repository=job.repository)
     output.print_result(
         {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
@@ -216,7 +217,7 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce jobs list --limit 5
     """
-    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         jobs = backups.list(limit=limit)
     rows = [
         [
@@ -246,7 +247,7 @@ def show_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
-    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         job = backups.get(job_id)
     output.print_result(job_to_json(job), format_job(job))
 
@@ -260,7 +261,7 @@ def watch_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs watch job-20261218T183000Z-3fa9c1
     """
-    with Backups(coordinator, timeout_s=TIMEOUT_S) as backups:
+    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         follow_backup(output, coordinator, backups.watch(job_id))
 
 
@@ -273,6 +274,6 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
-    with Backups(coordinator) as backups:
+    with Backups(coordinator, **find_credentials(coordinator)) as backups:
         job = backups.cancel(job_id)
     output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import click
 
-from quiesce.rpc.tls import CERTIFICATE
 from quiesce.text import format_amount
 from quiesce_core.server.certificates import (
     add_authority,
@@ -17,6 +16,7 @@ from quiesce_core.server.certificates import (
     read_certificate_info,
     remove_old_authority,
 )
+from quiesce_core.server.daemon_certificate import CERTIFICATE
 from quiesce_tools.cli.options import DIRECTORY
 from quiesce_tools.cli.output import Output, pass_output
 

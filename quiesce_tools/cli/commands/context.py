@@ -13,7 +13,7 @@ from quiesce.contexts import (
     read_contexts,
     write_contexts,
 )
-from quiesce_tools.cli.options import DIRECTORY, complete_contexts, fetch_cluster_id
+from quiesce_tools.cli.options import DIRECTORY, complete_contexts, fetch_cluster_id, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 
@@ -61,31 +61,38 @@ def list_contexts(output: Output) -> None:
 @click.option("--cluster", default="", metavar="HOST:PORT,…", help="Addresses of one or more nodes.")
 @click.option("--coordinator", default="", metavar="HOST:PORT,…", help="Addresses of one or more coordinators.")
 @click.option("--ca", type=DIRECTORY, metavar="FILE", help="Certificate of the authority, if the cluster uses TLS.")
+@click.option("--insecure", is_flag=True, help="The cluster has no TLS: send plain text to other machines.")
 @pass_output
-def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: Path | None) -> None:
+def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: Path | None, insecure: bool) -> None:
     """Add a context, or change one. The first one becomes the current context.
 
-    $ quiesce context add prod --cluster db1:7101 --coordinator db1:7100
+    $ quiesce context add dev --cluster a:7101 --coordinator a:7100 --ca ca.crt
 
     If the cluster answers, the context also stores its id. Commands then refuse to change another cluster. For a
     context that exists, the addresses are optional: without them, only the id is stored again.
     """
     # Imported here, because the other commands need no gRPC, which takes 200 ms to import.
     from quiesce.client.connections import split_addresses
-    from quiesce.rpc.tls import trust_authority
+    from quiesce.rpc.credentials import Credentials
 
+    if insecure and ca:
+        raise click.UsageError("--ca and --insecure exclude each other.")
     contexts = read_contexts()
     if previous := contexts.get_all().get(name):
         cluster = cluster or previous.cluster
         coordinator = coordinator or previous.coordinator
-        ca = ca or (Path(previous.ca) if previous.ca else None)
+        ca = ca or (Path(previous.ca) if previous.ca and not insecure else None)
+        insecure = insecure or previous.is_insecure
     if not (name and cluster and coordinator):
         raise click.UsageError("A new context needs a name, --cluster and --coordinator.")
     cluster, coordinator = (",".join(split_addresses(addresses)) for addresses in (cluster, coordinator))
-    token = previous.token if previous else ""
-    if ca is not None:
-        trust_authority(ca, token)
-    cluster_id = fetch_cluster_id(cluster)
+    if ClusterContext(cluster, coordinator, ca=str(ca or "")).is_insecure and not insecure:
+        raise click.UsageError(
+            "Other machines would be called in plain text. Add --ca FILE, or --insecure if the cluster has no TLS."
+        )
+    token = previous.token if previous and ca else ""
+    credentials = Credentials(ca=ca or "", token=token, insecure=insecure)
+    cluster_id = fetch_cluster_id(cluster, credentials if ca or insecure else find_credentials(cluster))
     text = f"Context `{name}` {'changed' if name in contexts.contexts else 'added'}."
     contexts.contexts[name] = ClusterContext(cluster, coordinator, cluster_id, str(ca or ""), token)
     contexts.current = contexts.current or name

@@ -26,7 +26,7 @@ _NICE = 10
 def start_coordinator(**values: Any) -> None:
     """Run a coordinator, which manages backups, drills, imports and exports.
 
-    $ quiesce coordinator --cluster 10.0.0.1:7101 --repository /backups
+    $ quiesce coordinator --cluster 127.0.0.1:7101 --repository /backups
     """
     settings = parse_coordinator_config(values)
     with speed_up_imports():
@@ -36,4 +36,4 @@ def start_coordinator(**values: Any) -> None:
     # On a machine with a node, the node's clients come first. The child processes inherit this.
     os.nice(_NICE)
     configure_logs(log_format=settings.log_format, level=settings.log_level)
-    run_daemon_process(partial(serve, settings), settings.certificates)
+    run_daemon_process(partial(serve, settings), settings.certificates, insecure=settings.insecure)

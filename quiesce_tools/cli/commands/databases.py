@@ -12,7 +12,7 @@ from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.formatting import format_index_status
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, add_yes_option, cluster_option
+from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, add_yes_option, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -38,7 +38,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
     $ quiesce databases list --all
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         databases = client.list_databases(all=everything)
     entries = [_database_to_json(database) for database in databases]
     columns = ("name", "state", ">clusters", ">classes", ">indexes", ">records")
@@ -68,7 +68,7 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases create shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         database = client.create_database(name)
     output.print_result(_database_to_json(database), f"Database `{name}` created.")
 
@@ -83,7 +83,7 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases drop shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         output.confirm_loss(lambda: describe_database_loss(client.database(name)))
         client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
@@ -106,7 +106,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases discard-import shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         database = client.database(name)
         importing_clusters = [record_cluster.name for record_cluster in database.clusters if record_cluster.importing]
         database_importing = database.state == DatabaseState.DATABASE_STATE_IMPORTING
@@ -138,7 +138,7 @@ def show_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases show shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         database = client.database(name)
     clusters = [fields_to_json(record_cluster, "id", "name", "records") for record_cluster in database.clusters]
     classes = [

@@ -20,6 +20,7 @@ from quiesce_tools.cli.options import (
     MutatingCommand,
     add_cluster_id_option,
     coordinator_option,
+    find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.json_forms import fields_to_json
@@ -72,7 +73,7 @@ def run_drill(
         "" if policy else resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
     )
     report = DrillReport()
-    with Drills(coordinator, timeout_s=TIMEOUT_S) as drills, ExitStack() as stack:
+    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)
         responses = drills.run(resolved_id, repository=repository or "", policy=policy)
         try:
@@ -102,7 +103,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce drills list --limit 5
     """
-    with Drills(coordinator, timeout_s=TIMEOUT_S) as drills:
+    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills:
         reports = drills.list(limit=limit)
     rows = [
         [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),

@@ -36,6 +36,7 @@ from quiesce_tools.cli.options import (
     REPOSITORY,
     add_cluster_id_option,
     cluster_option,
+    find_credentials,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
@@ -123,7 +124,7 @@ async def _open_export_source(
 ) -> AsyncIterator[ExportClient]:
     """Return what the export reads: the cluster, or a snapshot, which is not removed meanwhile."""
     if snapshot is None or repository is None:
-        async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+        async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
             yield client
         return
     opened_repository = open_repository(repository)

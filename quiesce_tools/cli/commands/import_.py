@@ -38,7 +38,14 @@ from quiesce_core.orientdb import (
     parse_import_options,
 )
 from quiesce_tools.cli.completion import complete_databases
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, TIMEOUT_S, MutatingCommand, cluster_option, coordinator_option
+from quiesce_tools.cli.options import (
+    LONG_TIMEOUT_S,
+    TIMEOUT_S,
+    MutatingCommand,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+)
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
@@ -320,7 +327,9 @@ async def _import_locally(
 ) -> ImportReport:
     file_only = options.dry_run and not options.merge
     try:
-        async with AsyncClient(cluster, timeout_s=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S) as client:
+        async with AsyncClient(
+            cluster, timeout_s=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S, **find_credentials(cluster)
+        ) as client:
             await client.list_databases()
     except (Unavailable, DeadlineExceeded):
         if not file_only:
@@ -329,7 +338,7 @@ async def _import_locally(
             f"No node answers, so only the file is checked, and not whether database `{database}` exists."
         )
         return await import_database(None, file, database, options, progress=progress)
-    async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+    async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
         return await import_database(client, file, database, options, progress=progress)
 
 
@@ -354,7 +363,7 @@ async def import_via_coordinator(
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
             async with (
-                AsyncTransfers(coordinator) as transfers,
+                AsyncTransfers(coordinator, **find_credentials(coordinator)) as transfers,
                 aclosing(transfers.import_file(file, database, import_options_to_message(options))) as responses,
             ):
                 async for response in responses:

@@ -46,4 +46,6 @@ def run_node(config: NodeConfig) -> None:
     # scans running, this doubled the number of point reads and halved their p50 latency.
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     # An empty gRPC call costs about 140 µs of processor time with uvloop, and 230 µs with asyncio's own event loop.
-    run_daemon_process(partial(run_daemon, config), config.certificates, uvloop.new_event_loop)
+    run_daemon_process(
+        partial(run_daemon, config), config.certificates, uvloop.new_event_loop, insecure=config.insecure
+    )

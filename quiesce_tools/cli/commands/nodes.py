@@ -17,7 +17,15 @@ from quiesce.text import clock_ms, escape_to_single_line, format_exact_duration,
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
-from quiesce_tools.cli.options import DURATION, TIMEOUT_S, MutatingCommand, ParsedValue, add_yes_option, cluster_option
+from quiesce_tools.cli.options import (
+    DURATION,
+    TIMEOUT_S,
+    MutatingCommand,
+    ParsedValue,
+    add_yes_option,
+    cluster_option,
+    find_credentials,
+)
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import explain_blocked_level, fields_to_json, get_cluster_levels, is_certificate_expiring
 
@@ -46,7 +54,7 @@ def list_nodes(output: Output, cluster: str) -> None:
 
     LAG is the number of log entries that a node has not applied yet.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         statuses, member_list = client.admin.statuses(), client.admin.members()
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
     commit_index = max((status.commit_index for status in reachable_statuses), default=0)
@@ -99,7 +107,7 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
     The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
     keep this possible, hold the level before the upgrade.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         if hold is not None:
             client.admin.hold_level(hold)
         statuses = client.admin.statuses()
@@ -155,7 +163,7 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         lease = client.admin.drain(node_id, owner, reason, ttl_ms)
     json_form = {"node_id": node_id, "epoch": lease.epoch, "ttl_ms": ttl_ms, "owner": owner, "reason": reason}
     output.print_result(
@@ -174,7 +182,7 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes undrain 2
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         lease = _find_drain_lease(client, node_id)
         if lease is not None:
             client.admin.undrain(lease.epoch, fence=lease.fence)
@@ -204,7 +212,7 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes transfer-leader 3
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         leader = client.admin.transfer_leadership(node_id)
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
@@ -247,7 +255,7 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     waits, the node remains added.
     """
     node_id, address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
         member_list = client.admin.add_node(node_id, address)
         start_command = _build_node_start_command(node_id, address, member_list)
         json_form = {"node_id": node_id, "address": address, "start": start_command}
@@ -303,7 +311,7 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes promote 4
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
         client.admin.promote_node(node_id)
     output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
 
@@ -322,7 +330,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
     answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
         output.confirm_loss(lambda: _describe_node_removal(node_id, client.admin.members()))
         member_list = client.admin.remove_node(node_id, force=force)
     remaining_ids = sorted(member.node_id for member in member_list.members)
@@ -364,7 +372,7 @@ def change_node_address(output: Output, node: tuple[int, str], force: bool, clus
     $ quiesce nodes address 2=10.0.0.9:7101
     """
     node_id, new_address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
         if not force:
             _check_node_at_address(client, node_id, new_address)
         client.admin.change_node_address(node_id, new_address)

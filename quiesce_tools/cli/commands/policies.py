@@ -40,6 +40,7 @@ from quiesce_tools.cli.options import (
     ParsedValue,
     add_yes_option,
     coordinator_option,
+    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
@@ -236,7 +237,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     check_retention_rules(spec.retention)
     spec.name = name
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.create(spec)
     _print_policy_warnings(output, policy)
     output.print_result(
@@ -279,7 +280,7 @@ def update_policy(
         paths += [path] if flag else []
     if not paths:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.update(name, spec, paths)
     _print_policy_warnings(output, policy)
     if policy.paused:
@@ -297,7 +298,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 
     $ quiesce policies list
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy_list = policies.list()
     rows = [
         [
@@ -331,7 +332,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies show nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.get(name)
     spec = policy.spec
     lines = {
@@ -368,7 +369,7 @@ def pause_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies pause nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         output.print_result(policy_to_json(policies.pause(name)), f'Policy "{name}" paused.')
 
 
@@ -381,7 +382,7 @@ def resume_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies resume nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.resume(name)
     output.print_result(
         policy_to_json(policy),
@@ -400,7 +401,7 @@ def run_policy(output: Output, name: str, coordinator: str) -> None:
 
     For the retention rules, its snapshot never replaces a scheduled one.
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.run(name)
     output.print_result(
         policy_to_json(policy), f'Policy "{name}" started. Follow the backup with: quiesce jobs watch {policy.job_id}'
@@ -417,7 +418,7 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies delete nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         output.confirm_loss(lambda: _describe_policy_loss(policies.get(name)))
         policies.delete(name)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
@@ -449,7 +450,7 @@ def list_next_runs(output: Output, name: str, count: int, coordinator: str) -> N
 
     $ quiesce policies next nightly --count 3
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S) as policies:
+    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         runs = policies.list_next_runs(name, count=count)
         by_name = {policy.spec.name: policy for policy in policies.list()}
     json_form = {"runs": [fields_to_json(planned_run, "policy", "at_ms") for planned_run in runs]}

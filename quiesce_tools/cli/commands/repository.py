@@ -45,6 +45,7 @@ from quiesce_tools.cli.options import (
     add_cluster_id_option,
     add_yes_option,
     coordinator_option,
+    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import protection_to_json
@@ -329,7 +330,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         status = snapshots.list_repositories(repository)[0]
         if not status.HasField("actual"):
             raise build_error_from_reason(status.error_reason, dict(status.error_fields))

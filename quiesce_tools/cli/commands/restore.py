@@ -28,6 +28,7 @@ from quiesce_tools.cli.options import (
     add_as_of_option,
     add_cluster_id_option,
     coordinator_option,
+    find_credentials,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
@@ -240,7 +241,7 @@ def _restore_into_waiting_nodes(
 ) -> None:
     from quiesce.client import Snapshots
 
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
             details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
         except (DeadlineExceeded, Unavailable):

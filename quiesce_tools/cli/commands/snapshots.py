@@ -55,6 +55,7 @@ from quiesce_tools.cli.options import (
     add_cluster_id_option,
     add_yes_option,
     coordinator_option,
+    find_credentials,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
@@ -100,7 +101,7 @@ def resolve_snapshot_id(coordinator: str, snapshot_id: str, cluster_id: str, rep
     """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
     if snapshot_id != LATEST and not cluster_id:
         return snapshot_id
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         return snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id).summary.id
 
 
@@ -137,7 +138,7 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
     if (direct_repository := open_repository_if_address(repository)) is not None:
         summaries = summarise_all_snapshots(direct_repository, damages.append)
     else:
-        with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+        with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
             summaries = snapshots.list(repository)
     columns = (
         "id", "taken", "cluster", ">records", "verified", ">pages", ">uploaded", "policy", "pinned", "databases"
@@ -230,7 +231,7 @@ def _read_summary_and_manifest(
     if (direct_repository := open_repository_if_address(repository)) is not None:
         manifest = direct_repository.find_snapshot(snapshot_id, cluster_id)
         return summarise_snapshots(direct_repository, [manifest])[0], msgspec.to_builtins(manifest)
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
     return details.summary, msgspec.json.decode(details.manifest)
 
@@ -296,7 +297,7 @@ def _verify_via_coordinator(
     coordinator: str, snapshot_id: str, repository: str, bar: ProgressDisplay
 ) -> tuple[int, int]:
     pages = bytes_read = 0
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S) as snapshots:
+    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         for step in snapshots.verify(snapshot_id, repository=repository):
             bar.update(step.pages_done, step.pages_total)
             pages, bytes_read = step.pages_total, step.bytes_read
@@ -332,7 +333,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
             now_ms=clock_ms(),
         )
     else:
-        with Snapshots(coordinator) as snapshots:
+        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
             snapshots.delete(snapshot_id, repository=repository, force=force)
     output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.")
 
@@ -378,7 +379,7 @@ def pin_snapshot_command(
         pin_snapshot(direct_repository, resolved_id, reason, owner=get_os_user_name(), now_ms=clock_ms())
     else:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id, cluster_id, repository)
-        with Snapshots(coordinator) as snapshots:
+        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
             snapshots.pin(resolved_id, reason, by=get_os_user_name(), repository=repository)
     output.print_result(
         {"id": resolved_id, "pinned": True, "reason": reason}, f"Snapshot {resolved_id} pinned: {reason}"
@@ -400,7 +401,7 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, repository: str, co
     if (direct_repository := open_repository_if_address(repository)) is not None:
         count = unpin_snapshot(direct_repository, snapshot_id)
     else:
-        with Snapshots(coordinator) as snapshots:
+        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
             count = snapshots.unpin(snapshot_id, repository=repository)
     text = f"Snapshot {snapshot_id} is no longer pinned." if count else f"Snapshot {snapshot_id} was not pinned."
     output.print_result({"id": snapshot_id, "pins": count}, text)
@@ -416,7 +417,7 @@ def explain_snapshot_retention(output: Output, snapshot_id: str, cluster_id: str
 
     $ quiesce snapshots why latest
     """
-    with Snapshots(coordinator) as snapshots:
+    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
         explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, cluster_id))
     decision = explanation.decision
     head = f"Snapshot {decision.snapshot_id} {'is kept' if decision.keep else 'will be deleted'}:"
@@ -446,7 +447,7 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
     After each backup, a policy does this by itself.
     """
     entries, rows = [], []
-    with Retention(coordinator) as retention:
+    with Retention(coordinator, **find_credentials(coordinator)) as retention:
         if not dry_run:
             output.confirm_loss(lambda: _describe_prune_loss(retention, policies))
         for policy in policies:
@@ -507,7 +508,7 @@ def confirm_new_history(output: Output, repository: str, coordinator: str) -> No
     a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
     They stay in the repository, and retention does not delete them.
     """
-    with Snapshots(coordinator) as snapshots:
+    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
 
         def describe_loss() -> str:
             others = snapshots.confirm_new_history(repository=repository, dry_run=True)
@@ -538,7 +539,7 @@ def hand_over_snapshots(output: Output, cluster_id: str, repository: str, coordi
     repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
     cluster never had, you need the right `purge`.
     """
-    with Snapshots(coordinator) as snapshots:
+    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
 
         def describe_loss() -> str:
             others = snapshots.hand_over(cluster_id, repository=repository, dry_run=True)
@@ -584,7 +585,7 @@ def collect_garbage_command(
             direct_repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run
         )
     else:
-        with Retention(coordinator) as retention:
+        with Retention(coordinator, **find_credentials(coordinator)) as retention:
             report = retention.collect(repository=repository, dry_run=dry_run, grace_ms=grace)
     removed = report.removed if isinstance(report.removed, int) else len(report.removed)
     names = ("removed_bytes", "waiting", "waiting_bytes", "superseded")

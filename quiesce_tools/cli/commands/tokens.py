@@ -8,7 +8,7 @@ from quiesce.client import Client
 from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
 from quiesce.text import clock_ms, escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option
+from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -43,7 +43,7 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
 
     $ quiesce tokens list --user shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
     rows = [
         [
@@ -76,7 +76,7 @@ def revoke_token(output: Output, token_id: str, cluster: str) -> None:
     if not len(token_id) >= _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
         # The message must not repeat the argument: it may be the secret.
         raise click.UsageError(f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce tokens` shows it.")
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         matches = [
             (user.name, token.id)
             for user in _fetch_users(client, "")

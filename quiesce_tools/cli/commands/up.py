@@ -30,13 +30,13 @@ from quiesce.errors import (
     PeersUnreachable,
     QuiesceError,
 )
-from quiesce.rpc.tls import AUTHORITY, ignore_contexts, use_certificates
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.daemon.child_process import QUIESCE_COMMAND
 from quiesce_core.server.access import hash_token
+from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
@@ -130,8 +130,8 @@ def start_local_cluster(
         if layout != existing_layout:
             write_layout(data, layout)
         (data / "logs").mkdir(exist_ok=True)
-        # The context of an earlier cluster may have the same addresses.
-        ignore_contexts()
+        if insecure:
+            allow_plain_text()
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
         children = build_daemon_commands(data, layout, metrics_port, certificates)
         asyncio.run(_run_cluster(output, data, layout, children, certificates, is_new=existing_layout is None))
@@ -213,7 +213,9 @@ async def _announce_when_ready(
 ) -> None:
     try:
         leader = await wait_until_ready(layout)
-        async with AsyncClient(list(layout.members.values()), timeout_s=READY_TIMEOUT_S, name="quiesce up") as client:
+        async with AsyncClient(
+            list(layout.members.values()), timeout_s=READY_TIMEOUT_S, name="quiesce up", **get_daemon_credentials()
+        ) as client:
             cluster_id = (await client.admin.members()).cluster_id
         access = await _store_cluster_context(layout, cluster_id, certificates)
     except BaseException:
@@ -246,7 +248,9 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     access = {"context": name}
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
     if certificates is not None:
-        async with AsyncClient(nodes, timeout_s=READY_TIMEOUT_S, name="quiesce up") as client:
+        async with AsyncClient(
+            nodes, timeout_s=READY_TIMEOUT_S, name="quiesce up", **get_daemon_credentials()
+        ) as client:
             token_ids_by_user = {user.name: {token.id for token in user.tokens} for user in await client.users.list()}
             if not token_ids_by_user:
                 access |= {"user": _ADMIN_USER, "password": secrets.token_urlsafe(12)}
@@ -336,7 +340,9 @@ async def wait_until_ready(layout: ClusterLayout, *, timeout_s: float = READY_TI
 
 
 async def _wait_for_nodes(layout: ClusterLayout) -> int:
-    async with AsyncClient(list(layout.members.values()), timeout_s=_POLL_INTERVAL_S * 10, name="quiesce up") as client:
+    async with AsyncClient(
+        list(layout.members.values()), timeout_s=_POLL_INTERVAL_S * 10, name="quiesce up", **get_daemon_credentials()
+    ) as client:
         while True:
             with contextlib.suppress(QuiesceError):
                 statuses = [status for _, status in await client.admin.statuses()]
@@ -359,7 +365,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
-    async with AsyncBackups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10) as backups:
+    async with AsyncBackups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10, **get_daemon_credentials()) as backups:
         while True:
             with contextlib.suppress(QuiesceError):
                 await backups.list(limit=1)

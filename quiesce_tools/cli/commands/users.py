@@ -13,7 +13,16 @@ from quiesce.contexts import ClusterContext, find_context_by_address, read_conte
 from quiesce.errors import NotAuthenticated, UnknownToken
 from quiesce.text import escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import Role, User
-from quiesce_tools.cli.options import DURATION, TIMEOUT_S, Decorated, MutatingCommand, add_yes_option, cluster_option
+from quiesce_tools.cli.options import (
+    DURATION,
+    TIMEOUT_S,
+    Decorated,
+    MutatingCommand,
+    add_yes_option,
+    cluster_option,
+    find_credentials,
+    get_selected_context,
+)
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 
@@ -58,7 +67,7 @@ def list_users(output: Output, cluster: str) -> None:
 
     $ quiesce users list
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         users = client.users.list()
     rows = [
         [
@@ -134,7 +143,7 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. Give it a role: quiesce users update {name} --role ROLE"
     output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
@@ -166,7 +175,7 @@ def update_user(
         raise click.UsageError("--database and --all-databases contradict each other.")
     if not roles and not databases and not all_databases and locked is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         user = client.users.update(
             name,
             roles=_parse_roles(roles) if roles else None,
@@ -193,7 +202,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Present password") if own else ""
     new_password = read_password(password_file, f"New password of {name}", confirm=True)
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         client.users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
@@ -209,7 +218,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
     $ quiesce users delete ada
     """
     output.confirm_loss(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         client.users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
@@ -230,7 +239,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     `quiesce tokens` lists and revokes tokens.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
     output.print_result({"token": created.token, **fields_to_json(created.info, "id", "expires_ms")}, created.token)
 
@@ -248,7 +257,7 @@ def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> Non
 
     `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         client.users.revoke_tokens(name, token_id)
     subject = f"Token {token_id}" if token_id else "All tokens"
     output.print_result({"name": name, "token": token_id or None}, f"{subject} of `{name}` revoked.")
@@ -267,9 +276,9 @@ def login(output: Output, user: str, password_file: TextIO | None, cluster: str)
     The context of the cluster keeps a token for a week. All commands and programs that use its addresses present it.
     """
     name, _ = _find_tls_context(cluster)
-    with Client(cluster, timeout_s=TIMEOUT_S) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         token = client.users.log_in(user, read_password(password_file))
-    with Client(cluster, timeout_s=TIMEOUT_S, token=token.token) as client:
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
         {"user": user, "context": name, **fields_to_json(token.info, "id", "expires_ms")},
@@ -289,7 +298,7 @@ def logout(output: Output, cluster: str) -> None:
     if context.token:
         # The token may have expired, or may be revoked.
         with (
-            Client(cluster, timeout_s=TIMEOUT_S, token=context.token) as client,
+            Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": context.token}) as client,
             contextlib.suppress(NotAuthenticated, UnknownToken),
         ):
             client.users.revoke_tokens()
@@ -299,7 +308,7 @@ def logout(output: Output, cluster: str) -> None:
 
 def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
     """Return the name and the context with these addresses. It must have a certificate."""
-    named_context = find_context_by_address(cluster)
+    named_context = find_context_by_address(cluster, get_selected_context())
     if named_context is None or not named_context[1].ca:
         raise click.UsageError(
             f"No context has the address {cluster} and a certificate. Add one first: "

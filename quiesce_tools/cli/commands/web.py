@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from quiesce.addresses import is_loopback
-from quiesce_tools.cli.options import cluster_option, coordinator_option
+from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -98,6 +98,7 @@ def run_web_server(
         serve_web(
             cluster,
             address,
+            credentials=find_credentials(cluster),
             coordinator=coordinator,
             names=frozenset(names),
             studio=studio,

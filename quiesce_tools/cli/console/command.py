@@ -9,7 +9,13 @@ from pathlib import Path
 import click
 
 from quiesce_tools.cli.completion import complete_databases
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, add_yes_option, cluster_option, coordinator_option
+from quiesce_tools.cli.options import (
+    LONG_TIMEOUT_S,
+    add_yes_option,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+)
 from quiesce_tools.cli.output import Output, pass_output
 
 
@@ -49,7 +55,9 @@ def run_console(
     from quiesce_tools.cli.console.interpreter import read_script, run_script
     from quiesce_tools.cli.console.session import ConsoleSession
 
-    with contextlib.closing(ConsoleSession(Client(cluster, timeout_s=LONG_TIMEOUT_S), cluster, coordinator)) as session:
+    with contextlib.closing(
+        ConsoleSession(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)), cluster, coordinator)
+    ) as session:
         if database:
             session.database = session.client.database(database).name
         if statements:

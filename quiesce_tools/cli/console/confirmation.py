@@ -15,7 +15,7 @@ from quiesce.sql.syntax import ClassTarget, ClusterTarget, Delete, IndexTarget, 
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce_tools.cli.commands.databases import describe_database_loss
 from quiesce_tools.cli.console.session import ConsoleSession
-from quiesce_tools.cli.options import LONG_TIMEOUT_S
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 
 
 def is_destructive(statement: Statement) -> bool:
@@ -46,7 +46,7 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
     """
     match statement:
         case DropDatabase(address) if address is not None and address.cluster:
-            with Client(address.cluster, timeout_s=LONG_TIMEOUT_S) as client:
+            with Client(address.cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(address.cluster)) as client:
                 return f"{describe_database_loss(client.database(address.name))} Its cluster is {address.cluster}."
         case DropDatabase(address):
             database = session.client.database(address.name if address else session.database_name)

@@ -77,7 +77,7 @@ from quiesce_tools.cli.console.confirmation import describe_script_loss, describ
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.cli.console.display import format_record, format_record_json, format_result_table, row_to_json
 from quiesce_tools.cli.console.session import ConsoleSession
-from quiesce_tools.cli.options import LONG_TIMEOUT_S
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.output import Output
 
 
@@ -238,7 +238,7 @@ class Interpreter:
         else:
             # The session stays at its cluster. Otherwise the next DROP DATABASE would affect the other cluster.
             cluster = database.cluster
-            with Client(cluster, timeout_s=LONG_TIMEOUT_S) as client:
+            with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
                 if in_use:
                     # A client knows the id of its cluster after the first call. Compare the ids before the database is
                     # dropped.
@@ -512,7 +512,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
     # cluster.
     session.fetch_catalog()
-    with Backups(session.coordinator) as backups:
+    with Backups(session.coordinator, **find_credentials(session.coordinator)) as backups:
         responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
         follow_backup(output, session.coordinator, responses)
 

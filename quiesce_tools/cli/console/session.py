@@ -10,7 +10,7 @@ from quiesce.client import Client
 from quiesce.errors import NoDatabaseChosen
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow, Row
-from quiesce_tools.cli.options import LONG_TIMEOUT_S
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 
 Result = TypeVar("Result")
 
@@ -66,7 +66,7 @@ class ConsoleSession:
 
         If `action` fails, the session does not change.
         """
-        client = Client(cluster, timeout_s=LONG_TIMEOUT_S)
+        client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
         try:
             result = action(client)
         except BaseException:

@@ -36,6 +36,7 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository.recovery_kit import format_write_command
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, Severity, make_error, make_warning
 from quiesce_tools.cli.formatting import format_duplicate_key
+from quiesce_tools.cli.options import find_credentials
 from quiesce_tools.json_forms import explain_blocked_level, get_cluster_levels, is_certificate_expiring
 
 Result = TypeVar("Result")
@@ -101,7 +102,9 @@ async def fetch_cluster_view(cluster: str, coordinator: str) -> ClusterView:
         return member, status
 
     async def fetch_node_statuses() -> Sequence[tuple[Member, NodeStatus | QuiesceError]] | QuiesceError:
-        async with AsyncClient(cluster, timeout_s=_RESPONSE_TIMEOUT_S, name="quiesce doctor") as client:
+        async with AsyncClient(
+            cluster, timeout_s=_RESPONSE_TIMEOUT_S, name="quiesce doctor", **find_credentials(cluster)
+        ) as client:
             member_list = await _await_response_or_error(client.admin.members(), cluster)
             if isinstance(member_list, QuiesceError):
                 return member_list
@@ -109,13 +112,15 @@ async def fetch_cluster_view(cluster: str, coordinator: str) -> ClusterView:
             return await asyncio.gather(*(fetch_node_status(client, member) for member in members))
 
     async def fetch_databases() -> Sequence[Database] | QuiesceError:
-        async with AsyncClient(cluster, timeout_s=_RESPONSE_TIMEOUT_S, name="quiesce doctor") as client:
+        async with AsyncClient(
+            cluster, timeout_s=_RESPONSE_TIMEOUT_S, name="quiesce doctor", **find_credentials(cluster)
+        ) as client:
             return await _await_response_or_error(client.list_databases(), cluster)
 
     async with (
-        AsyncPolicies(coordinator, timeout_s=_RESPONSE_TIMEOUT_S) as policies,
-        AsyncBackups(coordinator) as backups,
-        AsyncSnapshots(coordinator) as snapshots,
+        AsyncPolicies(coordinator, timeout_s=_RESPONSE_TIMEOUT_S, **find_credentials(coordinator)) as policies,
+        AsyncBackups(coordinator, **find_credentials(coordinator)) as backups,
+        AsyncSnapshots(coordinator, **find_credentials(coordinator)) as snapshots,
     ):
         nodes, databases, policy_list, jobs, repositories = await asyncio.gather(
             fetch_node_statuses(),

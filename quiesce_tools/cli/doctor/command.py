@@ -13,7 +13,7 @@ import click
 
 from quiesce.addresses import to_client_address
 from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration, Unavailable
-from quiesce.rpc.tls import use_certificates
+from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Severity, run_checks
 from quiesce_tools.cli.doctor.cluster import (
     CLUSTER_CHECKS,
@@ -97,6 +97,8 @@ def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: st
             # A check reports unusable certificates.
             for directory in {daemon.certificates for daemon in daemons if daemon.certificates is not None}:
                 use_certificates(directory)
+        if any(daemon.insecure for daemon in daemons):
+            allow_plain_text()
         findings += run_checks(HOST_CHECKS, daemons)
         local_addresses = [to_client_address(daemon.listen) for daemon in daemons if daemon.node_id]
         cluster = ",".join(

@@ -24,10 +24,11 @@ from statistics import median
 from quiesce.addresses import is_loopback, to_client_address, to_internal_address
 from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
-from quiesce.rpc.tls import AUTHORITY, CERTIFICATE, DNS_NAME, EXPIRY_WARNING_MS, KEY, read_file
+from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import format_duration, format_size, format_time
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.server.certificates import read_certificate_info
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, EXPIRY_WARNING_MS, KEY
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning
@@ -53,6 +54,7 @@ class HostedDaemon:
     listen: str
     metrics: str
     certificates: Path | None
+    insecure: bool = False
     # Only of a node.
     node_id: int = 0
     data: Path | None = None

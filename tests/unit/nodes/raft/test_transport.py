@@ -27,7 +27,6 @@ from nodes.raft.transport import (
 )
 from quiesce.addresses import to_internal_address
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidRequest, QuiesceError, Unavailable
-from quiesce.rpc import tls
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -132,7 +131,8 @@ async def test_caller_certificate_is_verified(
     """Node 1 calls with the certificate `name`. If it is refused, the error says why."""
 
     def use(directory: Path) -> None:
-        monkeypatch.setattr(tls, "_process_credentials", tls.Credentials(tmp_path / "ca.crt", directory=directory))
+        (directory / "ca.crt").write_bytes((tmp_path / "ca.crt").read_bytes())
+        monkeypatch.setenv("QUIESCE_CERTIFICATES", str(directory))
 
     create_authority(tmp_path)
     create_authority(tmp_path / "other")
@@ -149,7 +149,6 @@ async def test_caller_certificate_is_verified(
     issue_certificate(authority, name, tmp_path / "caller", days=-1 if name == "expired" else 1)
     use(tmp_path / "caller")
     if name == "none":
-        monkeypatch.setattr(tls, "_process_credentials", None)
         monkeypatch.delenv("QUIESCE_CERTIFICATES", raising=False)
     try:
         if reason:

@@ -60,10 +60,13 @@ async def test_finds_the_members_and_spreads_reads(cluster: FakeCluster, client:
     assert client.cluster_id == "c1"
 
 
-async def test_unreachable_seed_does_not_delay_discovery(cluster: FakeCluster) -> None:
-    cluster.nodes[0].before["ListMembers"] = [hang()]
-    async with AsyncClient(["127.0.0.1:1", *cluster.addresses], timeout_s=5) as client:
+async def test_unreachable_seed_does_not_delay_discovery(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first node never answers, and the client never gives it up. So a client that waits for it fails."""
+    monkeypatch.setattr(calls_module, "PROBE_TIMEOUT_S", 3_600)
+    cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
+    async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
         await client.get("d", [])
+        assert client.cluster_id == cluster.cluster_id
 
 
 async def test_writes_go_to_the_leader_and_follow_it(cluster: FakeCluster, client: AsyncClient) -> None:
@@ -300,10 +303,23 @@ async def test_stalled_scan_times_out(cluster: FakeCluster) -> None:
 
 
 async def test_closing_scan_cancels_its_call(cluster: FakeCluster, client: AsyncClient) -> None:
+    waiting, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_cancellation() -> None:
+        waiting.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    for node in cluster.nodes:
+        node.after["Scan"] = [wait_for_cancellation]
     records = client.scan("d")
-    async for _ in records:
-        break
+    await anext(records)
+    await until(waiting.is_set)
+    assert not cancelled.is_set()
     await records.aclose()
+    await until(cancelled.is_set)
 
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
@@ -589,6 +605,7 @@ async def test_broken_stream_reports_actual_wait_time() -> None:
             operation="Watch",
             first_timeout_s=9000.0,
             idle_timeout_s=9000.0,
+            credentials={"ca": "", "token": "", "insecure": True},
         ):
             pass
     assert float(caught.value.fields["seconds"]) < 9000

@@ -23,7 +23,8 @@ from quiesce.errors import (
     ServerOverloaded,
 )
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
-from quiesce.rpc import from_rpc_error, open_channel, tls
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
 from quiesce_core.server import access, admission
@@ -516,7 +517,7 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
     server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: guard)
     record_pb2_grpc.add_RecordsServicer_to_server(Endless(), server.grpc)
     async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
-        metadata = ((tls.AUTHORIZATION, f"{tls.BEARER}token"),)
+        metadata = ((AUTHORIZATION, f"{BEARER}token"),)
         stream: Any = record_pb2_grpc.RecordsStub(channel).Scan(record_pb2.ScanRequest(), metadata=metadata)
 
         error = None

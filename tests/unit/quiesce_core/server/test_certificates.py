@@ -14,6 +14,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.rpc import tls
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import add_authority, create_authority, issue_certificate, remove_old_authority
+from quiesce_core.server.daemon_certificate import DaemonCertificate
 from quiesce_core.server.tls import check_own_certificate
 
 
@@ -27,14 +28,14 @@ def certificates(tmp_path: Path) -> Path:
 async def test_changed_certificate_files_are_used_only_if_they_match(
     certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "_RELOAD_INTERVAL_S", -1)
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", -1)
     directory = certificates / "node-2"
-    credentials = tls.Credentials(directory / "ca.crt", directory=directory)
-    connections = ConnectionPool(Connection, credentials)
+    certificate = DaemonCertificate(directory)
+    connections = ConnectionPool(Connection, certificate.credentials)
     first, token, context = (
         connections.get_connection("a:1"),
-        credentials.build_auth_metadata(),
-        credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT),
+        certificate.get_signed_token(),
+        certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT),
     )
     assert connections.get_connection("a:1") is first
     add_authority(certificates)
@@ -47,13 +48,13 @@ async def test_changed_certificate_files_are_used_only_if_they_match(
     issue_certificate(certificates, "node-2", directory, days=1)
     new_key = (directory / "tls.key").read_bytes()
     (directory / "tls.key").write_bytes(key)
-    assert (credentials.build_auth_metadata(), credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)) == (
+    assert (certificate.get_signed_token(), certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)) == (
         token,
         context,
     )
     (directory / "tls.key").write_bytes(new_key)
-    assert credentials.build_auth_metadata() != token
-    assert credentials.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT) is not context
+    assert certificate.get_signed_token() != token
+    assert certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT) is not context
     await connections.close()
 
 
@@ -81,7 +82,7 @@ def test_daemon_logs_invalid_own_certificate_at_start(
     elif reason:
         create_authority(certificates / "other")
         (directory / "ca.crt").write_bytes((certificates / "other" / "ca.crt").read_bytes())
-    monkeypatch.setattr(tls, "_process_credentials", tls.Credentials(directory / "ca.crt", directory=directory))
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(directory))
     with capture_logs() as logs:
         check_own_certificate()
     assert [reason in line["reason"] for line in logs] == ([True] if reason else [])

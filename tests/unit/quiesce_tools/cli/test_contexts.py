@@ -10,21 +10,20 @@ import click
 import pytest
 
 from quiesce.contexts import ClusterContext, Contexts, get_contexts_path, write_contexts
-from quiesce.errors import ContextOutdated, FileUnusable, Unavailable, UnknownContext
-from quiesce.rpc import tls
+from quiesce.errors import ContextOutdated, FileUnusable, PlainTextRefused, Unavailable, UnknownContext
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.cli import main, options
 from quiesce_tools.cli.commands import context, databases
-from quiesce_tools.cli.options import cluster_option, coordinator_option
+from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 
-PROD = ["--cluster", "p:1,p:2", "--coordinator", "p:3"]
+PROD = ["--cluster", "p:1,p:2", "--coordinator", "p:3", "--insecure"]
 
 
 @pytest.fixture(autouse=True)
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The file of contexts, which does not exist yet."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    for name in ("QUIESCE_CLUSTER", "QUIESCE_COORDINATOR"):
+    for name in ("QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN"):
         monkeypatch.delenv(name, raising=False)
     return get_contexts_path()
 
@@ -36,8 +35,13 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     # Nothing listens at the addresses of these tests.
     monkeypatch.setattr(databases, "TIMEOUT_S", 0.2)
     for module in (options, context):
-        monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses: ids.get(addresses, ""))
+        monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses, _: ids.get(addresses, ""))
     return ids
+
+
+def _describe_addresses(addresses: str) -> str:
+    """Return what `used` records. A test may replace this function."""
+    return addresses
 
 
 @pytest.fixture
@@ -55,7 +59,7 @@ def used(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     @cluster_option
     @coordinator_option
     def sub(cluster: str, coordinator: str) -> None:
-        seen[:] = [cluster, coordinator]
+        seen[:] = map(_describe_addresses, (cluster, coordinator))
 
     monkeypatch.setitem(main._COMMANDS, "probe", ("health:probe", ""))
     monkeypatch.setattr("quiesce_tools.cli.commands.health.probe", probe, raising=False)
@@ -70,7 +74,7 @@ def test_without_contexts_commands_use_this_machine(used: list[str], file: Path)
 
 def test_the_first_context_is_the_current_one(used: list[str]) -> None:
     assert main.run(["context", "add", "prod", *PROD]) == 0
-    assert main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3"]) == 0
+    assert main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3", "--insecure"]) == 0
     assert main.run(["probe", "sub"]) == 0
     assert used == ["p:1,p:2", "p:3"]
     assert main.run(["context", "use", "dev"]) == 0
@@ -95,7 +99,7 @@ def test_address_precedence_is_option_environment_context(
     used: list[str], monkeypatch: pytest.MonkeyPatch, arguments: list[str], environment: str, expected: str
 ) -> None:
     main.run(["context", "add", "prod", *PROD])
-    main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3"])
+    main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3", "--insecure"])
     monkeypatch.setenv("QUIESCE_CLUSTER", environment)
     assert main.run(arguments) == 0
     assert used[0] == expected
@@ -123,11 +127,6 @@ def test_each_cluster_gets_the_token_of_its_own_context(
     tokens: tuple[str, str],
 ) -> None:
     """Two contexts have the same addresses."""
-    monkeypatch.setattr(tls, "_process_credentials", None)
-    # Another test may have started a daemon in this process.
-    monkeypatch.setattr(tls, "_use_contexts", True)
-    for name in ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN"):
-        monkeypatch.delenv(name, raising=False)
     ca = str(create_authority(tmp_path))
     contexts = {
         name: {"cluster": f"{host}:1", "coordinator": f"{host}:3", "ca": ca, "token": f"of {name}"}
@@ -137,31 +136,36 @@ def test_each_cluster_gets_the_token_of_its_own_context(
     file.write_text(json.dumps({"current": "prod", "contexts": contexts}))
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setattr(f"{__name__}._describe_addresses", lambda addresses: find_credentials(addresses)["token"])
     assert main.run(["probe", "sub", *options]) == 0
-    presented = [tls.resolve_credentials(addresses) for addresses in used]
-    expected = [((tls.AUTHORIZATION, tls.BEARER + token),) if token else () for token in tokens]
-    assert [found.build_auth_metadata() if found else () for found in presented] == expected
+    assert tuple(used) == tokens
 
 
-def test_a_server_keeps_the_credentials_from_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Users log in to `quiesce web` after its context was removed."""
-    monkeypatch.setattr(tls, "_process_credentials", None)
-    monkeypatch.setattr(tls, "_use_contexts", True)
-    ca = str(create_authority(tmp_path))
-    write_contexts(Contexts(contexts={"prod": ClusterContext("p:1", "p:3", ca=ca, token="of the server")}))  # noqa: S106
-    tls.pin_credentials("p:1")
-    assert main.run(["context", "remove", "prod"]) == 0
-    for addresses in ("p:1", "p:3"):
-        found = tls.resolve_credentials(addresses, "of a user")
-        assert found is not None
-        assert found.build_auth_metadata() == ((tls.AUTHORIZATION, tls.BEARER + "of a user"),)
+def test_plain_text_to_other_machines_needs_a_choice(
+    file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.run(["databases", "--cluster", "p:1"]) == PlainTextRefused.exit_code
+    assert "QUIESCE_INSECURE=true" in capsys.readouterr().err
+    assert main.run(["context", "add", "prod", *PROD[:-1]]) != 0
+    assert "--insecure" in capsys.readouterr().err
+    assert main.run(["context", "add", "prod", *PROD]) == 0
+    assert main.run(["context", "add", "prod"]) == 0
+    assert main.run(["databases"]) == Unavailable.exit_code
+    # Version 0.2.0 refuses a file with other fields.
+    assert set(json.loads(file.read_text())["contexts"]["prod"]) == {
+        "cluster",
+        "coordinator",
+        "cluster_id",
+        "ca",
+        "token",
+    }
+    monkeypatch.setenv("QUIESCE_INSECURE", "true")
+    assert main.run(["databases", "--cluster", "x:1"]) == Unavailable.exit_code
 
 
 def test_a_context_of_a_deleted_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(tls, "_process_credentials", None)
-    monkeypatch.setattr(tls, "_use_contexts", True)
     write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", ca=str(tmp_path / "ca.crt"))}))
     assert main.run(["databases", "--context", "shop"]) == FileUnusable.exit_code
     assert "quiesce context remove shop" in capsys.readouterr().err
@@ -279,8 +283,6 @@ def test_context_with_refused_token_suggests_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A restored cluster refuses the token, so it does not tell its id. The addresses are right."""
-    monkeypatch.setattr(tls, "_process_credentials", None)
-    monkeypatch.setattr(tls, "_use_contexts", True)
     ca = str(create_authority(tmp_path))
     write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", "old", ca, "of the old cluster")}))
     assert main.run(["context", "add", "shop"]) == 0

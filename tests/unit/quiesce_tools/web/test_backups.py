@@ -34,7 +34,7 @@ async def test_a_manual_backup_to_another_repository_counts(monkeypatch: pytest.
         found = SnapshotSummary(id="offsite", complete=True, log_position=CheckpointPosition(time_ms=now_ms))
         return [found] if repository == "/offsite" else []
 
-    reader = BackupReader("127.0.0.1:1", "")
+    reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
     monkeypatch.setattr(reader, "_backups", SimpleNamespace(list=list_jobs))
     monkeypatch.setattr(reader, "_policies", SimpleNamespace(list=list_policies))
     monkeypatch.setattr(reader, "_snapshots", SimpleNamespace(list=list_snapshots))

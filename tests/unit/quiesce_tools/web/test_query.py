@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from datetime import UTC, datetime
 from decimal import Decimal
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -16,6 +17,7 @@ from quiesce.limits import HTTP_STATEMENTS
 from quiesce.records import RID, Document, RecordKind
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.v1.query_pb2 import CommandRequest, SelectRequest
+from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web.query import QueryService, _decode_parameters, row_to_message
 from quiesce_tools.web.sessions import WebSessions
 
@@ -51,10 +53,9 @@ class FakeServicerContext:
     "sent", [{}, {"authorization": "Bearer "}, {"authorization": "Bearer  "}, {"authorization": "x"}]
 )
 async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
-    sent: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    sent: dict[str, str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("quiesce_tools.web.query.resolve_credentials", lambda _: object())
-    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1"))
+    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1", ca=create_authority(tmp_path)))
     with pytest.raises(NotAuthenticated):
         await service.Command(CommandRequest(), cast("Any", FakeServicerContext(authorization=sent)))
 
@@ -66,8 +67,7 @@ async def test_query_times_out_and_releases_its_slot(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(AsyncClient, "query", slow)
     monkeypatch.setattr("quiesce_tools.web.query.HTTP_STATEMENT_S", 0.05)
-    monkeypatch.setattr("quiesce_tools.web.query.resolve_credentials", lambda _: None)
-    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1"))
+    service = QueryService(WebSessions(), "localhost:1", AsyncClient("localhost:1", ca=""))
     for _ in range(HTTP_STATEMENTS + 1):
         with pytest.raises(DeadlineExceeded):
             async for _ in service.Select(SelectRequest(), cast("Any", FakeServicerContext())):

@@ -13,8 +13,8 @@ import pytest
 from quiesce.client import AsyncClient, AsyncUsers
 from quiesce.errors import FileUnusable, RequestTooLarge, ServerOverloaded, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
-from quiesce.rpc import tls
 from quiesce.v1.database_pb2 import Database
+from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web import requests
 from quiesce_tools.web.requests import MemoryBudget, WebSession
 from quiesce_tools.web.server import Studio, WebServer
@@ -125,12 +125,10 @@ async def test_the_status_page_works_without_a_coordinator(server: WebServer) ->
     assert (await send_request(server, "GET", "/status/unknown")).status == 404
 
 
-async def test_the_status_page_has_its_own_session(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as at_start:
-        at_start.setattr(tls, "resolve_credentials", lambda _: "a cluster with users")
-        server = WebServer(client, "", "localhost:2480")
-    # The user's contexts may have changed since. Passwords are still checked.
-    assert tls.resolve_credentials("") is None
+async def test_the_status_page_has_its_own_session(
+    client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = WebServer(AsyncClient("localhost:1", ca=create_authority(tmp_path)), "", "localhost:2480")
     monkeypatch.setattr(WebServer, "log_in", lambda *_: asyncio.sleep(0, client))
     assert (await send_request(server, "GET", "/status/nodes")).status == 401
     database = await send_request(server, "GET", "/connect/d", LOGGED_IN)

@@ -127,7 +127,7 @@ class FakeClient:
 
     clusters: dict[str, set[str]]
 
-    def __init__(self, cluster: str, timeout_s: float = 0) -> None:
+    def __init__(self, cluster: str, **_options: object) -> None:
         self.cluster_id = cluster
         self._databases = self.clusters[cluster]
         self.closed = False
