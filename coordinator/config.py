@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from coordinator.backup.model import MAX_BUDGET_MS, MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
+from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS
 from quiesce_core.base.paths import (
@@ -73,10 +74,11 @@ class CoordinatorConfig:
 
 
 def _parse_address(key: str, value: object) -> str:
-    host, _, port = str(value).strip().rpartition(":")
-    if not host or not port.isdigit() or int(port) > 65_535:
-        raise InvalidConfiguration(detail=f"{key}: `{value}` is not host:port")
-    return f"{host}:{port}"
+    # Unlike the address of a node, this one may have port 0: any free port.
+    try:
+        return join_address(*split_address(str(value).strip()))
+    except ValueError as error:
+        raise InvalidConfiguration(detail=f"{key}: {error}") from None
 
 
 def _parse_optional_address(key: str, value: object) -> str:

@@ -298,7 +298,7 @@ class RunningNode:
         self._admission = server.create_admission_control(
             max_calls=config.max_requests,
             refusal=self._calls.build_overloaded_error,
-            admit={f"/{RECORDS}/Write": records.admit_write},
+            admit={f"/{RECORDS}/Write": records.writes.admit_call},
             packed={f"/{RECORDS}/Scan"},
             latencies={
                 f"/{RECORDS}/Get": latencies.reads,

@@ -19,7 +19,7 @@ from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
 from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
-from nodes.service.requests import Context, start_rejecting_server
+from nodes.service.requests import start_rejecting_server
 from nodes.service.serving import GateState
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
@@ -28,6 +28,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.server.access import Authorizer
+from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import LATEST
 

@@ -20,6 +20,23 @@ _MAX_PORT = 65_535
 _FORBIDDEN_HOST_CHARACTERS = frozenset(" ,=@")
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of `host:port`, as sockets take them: an IPv6 host has no brackets.
+
+    Raises:
+        ValueError: the host is missing, or the port is not a number from 0 to 65535.
+    """
+    host, _, port = address.rpartition(":")
+    if not host or not (port.isascii() and port.isdigit()) or int(port) > _MAX_PORT:
+        raise ValueError(f"`{address}` is not host:port")
+    return host.strip("[]"), int(port)
+
+
+def join_address(host: str, port: int) -> str:
+    """Return `host:port`, with brackets around an IPv6 host."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def parse_address(key: str, text: str) -> str:
     """Check an address without an internal port, and return it as `host:port`. IPv6 hosts need brackets.
 
@@ -47,7 +64,7 @@ def parse_node_address(key: str, text: str) -> str:
     """
     client_part, separator, internal_text = strip_spaces(text).partition("@")
     address = parse_address(key, client_part)
-    port = int(address.rpartition(":")[2])
+    _, port = split_address(address)
     default_port = port + INTERNAL_PORT_OFFSET
     if not separator and default_port > _MAX_PORT:
         raise InvalidConfiguration(

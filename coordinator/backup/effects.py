@@ -1,6 +1,6 @@
 """The effects that a backup job requests, their answers, and the other inputs of the job. Pure.
 
-An answer carries the `request_id` of its effect. Answers that the job no longer waits for are ignored, except that a
+An answer carries the `effect_id` of its effect. Answers that the job no longer waits for are ignored, except that a
 lease granted too late is released.
 """
 
@@ -16,7 +16,7 @@ from coordinator.backup.replicas import ClusterSurvey, ReplicaComparison, Replic
 class BackupEffect:
     """Something to do under the lease of `epoch`; 0: no lease was granted yet."""
 
-    request_id: int
+    effect_id: int
     epoch: int
 
 
@@ -162,14 +162,14 @@ class AwaitServing(BackupEffect):
 
 @dataclass(frozen=True, slots=True)
 class Abort(BackupEffect):
-    """Cancel the effect with this ticket. Its answer is no longer needed."""
+    """Cancel the effect with this effect id. Its answer is no longer needed."""
 
 
 @dataclass(frozen=True, slots=True)
 class EffectResponse:
     """An effect has finished. `SnapshotProgressed`, `CheckpointRead` and `ImpactReported` arrive while it runs."""
 
-    request_id: int
+    effect_id: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,7 @@ class BackupJobManager:
         repositories: the repositories.
         timeouts: time limits of jobs, and the default length of a lease.
         clock: returns the time.
-        build_snapshot_id: creates a snapshot id.
+        new_snapshot_id: creates a snapshot id.
         addresses: the addresses of the cluster, for messages.
         leadership: whether this coordinator runs the jobs.
     """

@@ -39,25 +39,31 @@ from quiesce.errors import (
     BackupFailed,
     ClusterDegraded,
     DeadlineExceeded,
+    JobTakenOver,
     LeaseInUse,
     LeaseLost,
+    NoLeader,
+    NotLeader,
     QuiesceError,
+    RepositoryChanged,
+    RepositoryFull,
+    RepositoryNotEncrypted,
     RepositoryUnusable,
+    SnapshotExists,
+    Unavailable,
 )
 from quiesce.text import format_duration
 
 # Errors during a change of leader. The cluster is surveyed again until the step's deadline.
-_LEADER_CHANGES = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE"})
+_LEADER_CHANGE_ERRORS = (NoLeader, NotLeader, Unavailable)
 # After these errors the manifest was certainly not written. After any other error it may have been.
-_NOT_PUBLISHED = frozenset(
-    {
-        "LEASE_LOST",
-        "SNAPSHOT_EXISTS",
-        "REPOSITORY_FULL",
-        "REPOSITORY_CHANGED",
-        "REPOSITORY_NOT_ENCRYPTED",
-        "JOB_TAKEN_OVER",
-    }
+_NOT_PUBLISHED_ERRORS = (
+    LeaseLost,
+    SnapshotExists,
+    RepositoryFull,
+    RepositoryChanged,
+    RepositoryNotEncrypted,
+    JobTakenOver,
 )
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
@@ -98,7 +104,7 @@ def compute_wake_ms(job: BackupJob) -> int:
         times.append(job.progress_at + job.timeouts.lease_ms)
     if (
         job.lease is not None
-        and not job.lease.renewal_request_id
+        and not job.lease.renewal_effect_id
         and job.step in LEASE_HOLDING_STEPS - {BackupStep.FENCE}
     ):
         times.append(job.lease.renew_at)
@@ -130,12 +136,12 @@ def step_job(job: BackupJob, job_input: JobInput, now: ClockReading) -> tuple[Ba
 def _handle_response(transition: Transition, response: EffectResponse) -> None:
     """Process an answer if the job still waits for it: for the renewal of its lease, or for the effect of its step.
 
-    The ticket of a request identifies its answer. 0 means that there is no request.
+    The id of an effect identifies its answer. 0 means that there is no effect.
     """
     job = transition.job
-    if job.lease is not None and response.request_id == job.lease.renewal_request_id != 0:
+    if job.lease is not None and response.effect_id == job.lease.renewal_effect_id != 0:
         _handle_renewal_response(transition, job.lease, response)
-    elif response.request_id == job.ticket != 0 and job.running:
+    elif response.effect_id == job.effect_id != 0 and job.running:
         if isinstance(response, effects.EffectFailed):
             _handle_step_failure(transition, response.failure)
         else:
@@ -211,7 +217,7 @@ def _handle_step_success(transition: Transition, response: EffectResponse) -> No
 def _handle_snapshot_uploaded(transition: Transition, upload: effects.SnapshotUploaded) -> None:
     """Compare the replicas' content ids. If they permit it, renew the lease before the snapshot is published."""
     comparison = upload.compare_with_replicas(transition.job.node_id)
-    transition.update_job(reread_why=upload.reread_reason)
+    transition.update_job(reread_reason=upload.reread_reason)
     if upload.reread_reason:
         transition.add_event(format_reread_event(transition.job.node_id, upload.reread_reason))
     for note in (*comparison.notes, *upload.notes):
@@ -255,7 +261,7 @@ def _choose_replica_and_acquire(transition: Transition, response: effects.Cluste
     transition.update_job(
         node_id=choice.node_id, snapshot_id=response.snapshot_id, voters=voters, replicas=len(replicas)
     )
-    transition.update_job(drains=choice.drain, drain_why=choice.drain_reason, keep_serving=not choice.drain)
+    transition.update_job(drains=choice.drain, drain_reason=choice.drain_reason, keep_serving=not choice.drain)
     if job.attempt == 1:
         transition.record_failure(None)
     transition.add_event(f"node {choice.node_id} was chosen: {choice.reason}")
@@ -290,17 +296,17 @@ def _handle_step_failure(transition: Transition, failure: JobFailure) -> None:
         case BackupStep.SETTLE:
             transition.add_event_once(f"it is not known yet whether the snapshot was published: {failure.message}")
             transition.settle_publication(job.unsettled, pause_ms=job.timeouts.poll_ms)
-        case BackupStep.PUBLISH if failure.reason not in _NOT_PUBLISHED:
+        case BackupStep.PUBLISH if not failure.is_instance(_NOT_PUBLISHED_ERRORS):
             transition.add_event(failure.message)
             transition.abort_step_effect()
             transition.settle_publication(failure)
         case BackupStep.CHOOSE:
-            _handle_no_replica(transition, failure, retry=failure.reason in _LEADER_CHANGES or job.attempt > 1)
-        case BackupStep.FENCE if failure.reason != LeaseLost.reason():
+            _handle_no_replica(transition, failure, retry=failure.is_instance(_LEADER_CHANGE_ERRORS) or job.attempt > 1)
+        case BackupStep.FENCE if not failure.is_instance(LeaseLost):
             # Hours of work must not be lost to an election. The lease is still valid.
             transition.add_event_once(f"the lease was not renewed yet: {failure.message}")
             transition.renew_before_publish(pause_ms=job.timeouts.compute_renew_retry_ms())
-        case _ if failure.reason == LeaseLost.reason() and job.step in LEASE_HOLDING_STEPS - {
+        case _ if failure.is_instance(LeaseLost) and job.step in LEASE_HOLDING_STEPS - {
             BackupStep.MOVE,
             BackupStep.PUBLISH,
         }:
@@ -323,7 +329,7 @@ def _handle_step_failure(transition: Transition, failure: JobFailure) -> None:
 
 def _can_skip_drain(job: BackupJob, failure: JobFailure) -> bool:
     """Return whether the backup may read a replica that keeps serving, because none can be drained."""
-    degraded = failure.reason == ClusterDegraded.reason()
+    degraded = failure.is_instance(ClusterDegraded)
     return degraded and not job.keep_serving and job.request.drain is DrainMode.AUTO
 
 
@@ -342,7 +348,7 @@ def _handle_renewal_response(transition: Transition, lease: HeldLease, response:
     if isinstance(response, effects.LeaseRenewed):
         transition.record_renewal(lease.requested_at)
     elif isinstance(response, effects.EffectFailed):
-        if response.failure.reason == LeaseLost.reason():
+        if response.failure.is_instance(LeaseLost):
             _handle_lease_lost(transition)
         else:
             transition.add_event_once(f"the lease was not renewed yet: {response.failure.message}")
@@ -384,7 +390,7 @@ def _handle_tick(transition: Transition) -> None:
                 transition.continue_after_drain()
                 return
         elif (
-            not job.lease.renewal_request_id
+            not job.lease.renewal_effect_id
             and now >= job.lease.renew_at
             and job.step in LEASE_HOLDING_STEPS - {BackupStep.FENCE}
         ):

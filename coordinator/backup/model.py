@@ -11,7 +11,23 @@ from typing import Any
 import msgspec
 
 from coordinator.backup.replicas import DrainMode
-from quiesce.errors import BackupFailed, InvalidRequest, QuiesceError, Scope, build_error_from_reason
+from quiesce.errors import (
+    AwaitingRestore,
+    BackupFailed,
+    ChecksumMismatch,
+    DamagedStore,
+    DeadlineExceeded,
+    DiskFailed,
+    InvalidRequest,
+    NoCheckpoint,
+    OutOfService,
+    QuiesceError,
+    ReplicaDiverged,
+    Scope,
+    SnapshotWorkerFailed,
+    Unavailable,
+    build_error_from_reason,
+)
 from quiesce.text import format_duration, format_exact_duration, format_size
 from quiesce.v1 import backup_pb2
 from quiesce.v1.latency_pb2 import ClientImpact as ImpactMessage
@@ -25,6 +41,8 @@ MAX_LEASE_MS = 24 * 3_600_000
 MAX_BUDGET_MS = 60_000
 FAILURE_PENALTY_MS = 24 * 3_600_000
 RUNNING = "running"
+
+ErrorClasses = tuple[type[QuiesceError], ...]
 
 
 class BackupStep(StrEnum):
@@ -100,6 +118,10 @@ class JobFailure:
     def from_error(cls, error: QuiesceError) -> JobFailure:
         """Return `error` as a value."""
         return cls(error.reason(), error.message(), tuple(sorted(error.fields.items())))
+
+    def is_instance(self, error_classes: type[QuiesceError] | ErrorClasses) -> bool:
+        """Return whether the error belongs to one of the classes, as `isinstance` does."""
+        return isinstance(self.to_error(), error_classes)
 
     def to_error(self) -> QuiesceError:
         """Return the exception."""
@@ -182,8 +204,8 @@ class HeldLease:
     # Counted from the request, so the lease never ends later here than in the cluster.
     expires_at: int
     renew_at: int
-    # Ticket of the renewal that is running; 0: none.
-    renewal_request_id: int = 0
+    # Effect id of the renewal that is running; 0: none.
+    renewal_effect_id: int = 0
     requested_at: int = 0
 
 
@@ -207,17 +229,17 @@ class BackupSize:
 class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """The whole state of a backup job. The coordinator records it at each step, and another coordinator continues it.
 
-    The current step waits for the effect with `ticket`, until `deadline` at most. New fields need a default, because
-    the records of older coordinators lack them.
+    The current step waits for the effect with `effect_id`, until `deadline` at most. New fields need a default, because
+    the records of older coordinators lack them. Stored names never change.
     """
 
     request: BackupRequest
     timeouts: JobTimeouts
     started_ms: int
     step: BackupStep = BackupStep.CHECK
-    ticket: int = 0
+    effect_id: int = msgspec.field(default=0, name="ticket")
     deadline: int = 0
-    tickets: int = 0
+    last_effect_id: int = msgspec.field(default=0, name="tickets")
     # Set before the job ends, because the lease is released after the verdict.
     verdict: JobOutcome | None = None
     failure: JobFailure | None = None
@@ -231,7 +253,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     transferred: bool = False
     # Whether the current attempt drains the replica, and why.
     drains: bool = True
-    drain_why: str = ""
+    drain_reason: str = msgspec.field(default="", name="drain_why")
     # Whether the replica serves clients under the lease: it was never drained, or has already returned to service.
     keep_serving: bool = False
     # Time of the last progress. A replica does not stay drained for a job without progress.
@@ -263,7 +285,7 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
     # Nodes whose content id equals that of the snapshot.
     agreeing: tuple[int, ...] = ()
     # Why the replica read all records again; empty if it did not.
-    reread_why: str = ""
+    reread_reason: str = msgspec.field(default="", name="reread_why")
     # The impact of the current attempt on clients.
     clients: ClientImpact | None = None
     # None: not known yet, or an older coordinator ran the job.
@@ -324,25 +346,23 @@ class BackupJob(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _REPLICA_STEPS = frozenset({BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT})
-_REPLICA_FAULT_REASONS = frozenset(
-    {
-        "UNAVAILABLE",
-        "NO_CHECKPOINT",
-        "SNAPSHOT_WORKER_FAILED",
-        "DEADLINE_EXCEEDED",
-        "DISK_FAILED",
-        "DAMAGED_STORE",
-        "OUT_OF_SERVICE",
-        "AWAITING_RESTORE",
-        "REPLICA_DIVERGED",
-        "CHECKSUM_MISMATCH",
-    }
+_REPLICA_FAULT_ERRORS = (
+    Unavailable,
+    NoCheckpoint,
+    SnapshotWorkerFailed,
+    DeadlineExceeded,
+    DiskFailed,
+    DamagedStore,
+    OutOfService,
+    AwaitingRestore,
+    ReplicaDiverged,
+    ChecksumMismatch,
 )
 
 
 def is_replica_fault(step: str, failure: JobFailure) -> bool:
     """Return whether a failure at a step is the fault of the replica, not of the repository or the request."""
-    return step in _REPLICA_STEPS and failure.reason in _REPLICA_FAULT_REASONS
+    return step in _REPLICA_STEPS and failure.is_instance(_REPLICA_FAULT_ERRORS)
 
 
 def build_lease_owner(job_id: str, resumed: int = 0) -> str:
@@ -498,10 +518,10 @@ def job_to_message(job: BackupJob) -> backup_pb2.Job:
         policy=job.request.policy,
         diverged_nodes=sorted(job.diverged),
         drained=job.drains,
-        drained_why=job.drain_why,
+        drained_why=job.drain_reason,
         confirmed_nodes=job.agreeing,
         replicas=job.replicas,
-        reread_why=job.reread_why,
+        reread_why=job.reread_reason,
         clients=job.clients.to_message() if job.clients is not None else None,
     )
 

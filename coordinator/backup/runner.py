@@ -76,7 +76,7 @@ class BackupRunner:
         nodes: the cluster.
         repositories: the repositories.
         clock: returns the time.
-        build_snapshot_id: creates a snapshot id.
+        new_snapshot_id: creates a snapshot id.
     """
 
     def __init__(
@@ -242,12 +242,12 @@ class BackupRunner:
     def _start_effects(self, new_effects: list[BackupEffect]) -> None:
         for effect in new_effects:
             if isinstance(effect, effects.Abort):
-                if effect.request_id in self._tasks:
-                    self._tasks[effect.request_id].cancel()
+                if effect.effect_id in self._tasks:
+                    self._tasks[effect.effect_id].cancel()
                 continue
             task = asyncio.create_task(self._run_effect_task(effect))
-            self._tasks[effect.request_id] = task
-            task.add_done_callback(lambda _, request_id=effect.request_id: self._tasks.pop(request_id, None))  # type: ignore[misc]
+            self._tasks[effect.effect_id] = task
+            task.add_done_callback(lambda _, effect_id=effect.effect_id: self._tasks.pop(effect_id, None))  # type: ignore[misc]
 
     async def _run_effect_task(self, effect: BackupEffect) -> None:
         name = type(effect).__name__
@@ -256,22 +256,22 @@ class BackupRunner:
             response = await self._execute_effect(effect)
             hit_failpoint(f"coordinator.{name}.after")
         except QuiesceError as error:
-            response = EffectFailed(effect.request_id, JobFailure.from_error(error))
+            response = EffectFailed(effect.effect_id, JobFailure.from_error(error))
         except TimeoutError:
             timeout_error = DeadlineExceeded(
                 operation=name, seconds=self.job.timeouts.compute_renew_interval_ms() / 1000
             )
-            response = EffectFailed(effect.request_id, JobFailure.from_error(timeout_error))
+            response = EffectFailed(effect.effect_id, JobFailure.from_error(timeout_error))
         except Exception as error:  # noqa: BLE001 — any error: the job must end and release its lease
             self._log.exception("step failed unexpectedly", effect=name)
             response = EffectFailed(
-                effect.request_id, JobFailure.from_error(QuiesceError(detail=f"{type(error).__name__}: {error}"))
+                effect.effect_id, JobFailure.from_error(QuiesceError(detail=f"{type(error).__name__}: {error}"))
             )
         await self._inputs.put(response)
 
     async def _execute_effect(self, effect: BackupEffect) -> EffectResponse:  # noqa: C901 — one flat table reads best
         """Carry out an effect and return its answer. Raises a QuiesceError if the effect fails."""
-        request_id, epoch = effect.request_id, effect.epoch
+        effect_id, epoch = effect.effect_id, effect.epoch
         match effect:
             case effects.CheckRepository(repository=repository, create=create, node_id=node_id):
                 await self._repositories.check_writable(repository, create=create)
@@ -280,31 +280,31 @@ class BackupRunner:
                 address = self._repositories.known_repositories.add_profile(repository)
                 refused = await cluster.find_nodes_without_access(self._nodes, address, protection, node_id)
                 return effects.RepositoryReady(
-                    request_id, tuple((node, JobFailure.from_error(error)) for node, error in refused)
+                    effect_id, tuple((node, JobFailure.from_error(error)) for node, error in refused)
                 )
             case effects.SurveyCluster(pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
-                return effects.ClusterSurveyed(request_id, await self._survey_cluster(), self._new_snapshot_id())
+                return effects.ClusterSurveyed(effect_id, await self._survey_cluster(), self._new_snapshot_id())
             case effects.TransferLeadership():
-                return effects.LeadershipTransferred(request_id, await self._nodes.transfer_leadership(0))
+                return effects.LeadershipTransferred(effect_id, await self._nodes.transfer_leadership(0))
             case effects.AcquireLease():
                 # If another coordinator has taken over the job, this fails before a lease is requested.
                 await self.recorder.wait_latest_state_written()
                 # Measure the latencies before the replica is drained.
                 self._monitor = LatencyMonitor(self._nodes, self.job.voters)
                 baseline = (await self._monitor.poll_latencies()).summary
-                return effects.LeaseAcquired(request_id, await self._acquire_lease(effect), baseline)
+                return effects.LeaseAcquired(effect_id, await self._acquire_lease(effect), baseline)
             case effects.AwaitDrained(node_id=node_id):
                 await cluster.await_drained(self._nodes, node_id, epoch)
-                return effects.ReplicaDrained(request_id)
+                return effects.ReplicaDrained(effect_id)
             case effects.ProposeCheckpoint():
                 checkpoint = await self._nodes.checkpoint(epoch, fence=self._get_fence(epoch), verify=True)
                 return effects.CheckpointProposed(
-                    request_id, SnapshotPosition(checkpoint.term, checkpoint.index, checkpoint.time_ms)
+                    effect_id, SnapshotPosition(checkpoint.term, checkpoint.index, checkpoint.time_ms)
                 )
             case effects.AwaitCheckpoint(node_id=node_id, index=index):
                 await cluster.await_checkpoint(self._nodes, node_id, epoch, index)
-                return effects.CheckpointReady(request_id)
+                return effects.CheckpointReady(effect_id)
             case effects.TakeSnapshot():
                 return await self._take_snapshot(effect)
             case effects.RenewLease(ttl_ms=ttl_ms, keep_serving=keep_serving):
@@ -313,32 +313,32 @@ class BackupRunner:
                     await self._nodes.renew_drain(
                         epoch, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
                     )
-                return effects.LeaseRenewed(request_id)
+                return effects.LeaseRenewed(effect_id)
             case effects.MoveLease(node_id=node_id, ttl_ms=ttl_ms, keep_serving=keep_serving):
                 await self._nodes.move_drain(
                     epoch, node_id, ttl_ms, fence=self._get_fence(epoch), keep_serving=keep_serving
                 )
-                return effects.LeaseMoved(request_id, node_id)
+                return effects.LeaseMoved(effect_id, node_id)
             case effects.FindLease(pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 # A suspended coordinator may have lost the job, and must not touch the lease of the new coordinator.
                 await self.recorder.wait_latest_state_written()
                 lease = await self._fetch_own_lease()
                 if lease is None:
-                    return effects.LeaseFound(request_id, 0, 0, self._new_snapshot_id())
+                    return effects.LeaseFound(effect_id, 0, 0, self._new_snapshot_id())
                 return effects.LeaseFound(
-                    request_id, lease.epoch, lease.node_id, self._new_snapshot_id(), lease.keep_serving
+                    effect_id, lease.epoch, lease.node_id, self._new_snapshot_id(), lease.keep_serving
                 )
             case effects.TakeOver(owner=owner, ttl_ms=ttl_ms, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 return effects.LeaseTakenOver(
-                    request_id, (await self._nodes.take_over_drain(epoch, ttl_ms, owner)).fence
+                    effect_id, (await self._nodes.take_over_drain(epoch, ttl_ms, owner)).fence
                 )
             case effects.Withdraw(repository=repository, snapshot_id=snapshot_id, pause_ms=pause_ms):
                 await asyncio.sleep(pause_ms / 1000)
                 reason = f"job {self.job.id} went on without it"
                 withdrawn = await self._repositories.withdraw_snapshot(repository, snapshot_id, reason)
-                return effects.PublicationSettled(request_id, not withdrawn, self._new_snapshot_id())
+                return effects.PublicationSettled(effect_id, not withdrawn, self._new_snapshot_id())
             case effects.Publish(repository=repository, draft=draft):
                 # A coordinator that takes over the job must know that the snapshot may already be published.
                 await self.recorder.wait_latest_state_written()
@@ -347,13 +347,13 @@ class BackupRunner:
                 taken_ms, history = position.time_ms if position else 0, await self._histories.build_manifest_fields()
                 origin = SnapshotOrigin(request.policy, request.manual_run, taken_ms, history)
                 await self._repositories.publish_snapshot(repository, draft, epoch, impact, replica_content_ids, origin)
-                return effects.SnapshotPublished(request_id)
+                return effects.SnapshotPublished(effect_id)
             case effects.ReleaseLease():
                 await self._release_lease(effect)
-                return effects.LeaseReleased(request_id)
+                return effects.LeaseReleased(effect_id)
             case effects.AwaitServing(node_id=node_id):
                 await cluster.await_serving(self._nodes, node_id)
-                return effects.ReplicaServing(request_id)
+                return effects.ReplicaServing(effect_id)
         raise TypeError(effect)
 
     def _get_fence(self, epoch: int) -> int:
@@ -407,7 +407,7 @@ class BackupRunner:
         pacer = Pacer(
             self._nodes,
             self._monitor or LatencyMonitor(self._nodes, job.voters),
-            lambda clients: self._enqueue_input(effects.ImpactReported(effect.request_id, clients)),
+            lambda clients: self._enqueue_input(effects.ImpactReported(effect.effect_id, clients)),
             epoch=effect.epoch,
             fence=self._get_fence(effect.epoch),
             workers=(effect.node_id, *effect.verifying_nodes),
@@ -432,12 +432,12 @@ class BackupRunner:
                 upload = await self._upload_pages(effect, pacer, verification)
             except ChecksumMismatch as error:
                 # The other replicas show whether only this one is at fault.
-                upload = effects.SnapshotUploaded(effect.request_id, b"", mismatch=JobFailure.from_error(error))
-            self._enqueue_input(effects.CheckpointRead(effect.request_id))
+                upload = effects.SnapshotUploaded(effect.effect_id, b"", mismatch=JobFailure.from_error(error))
+            self._enqueue_input(effects.CheckpointRead(effect.effect_id))
             # Another replica must not delay the backup for ever. It gets as much time again as the snapshot took.
             timeout_s = max(stall_s, time.monotonic() - started_at)
             replica_content_ids = await verification.collect_results(
-                timeout_s, lambda: self._enqueue_input(effects.SnapshotProgressed(effect.request_id))
+                timeout_s, lambda: self._enqueue_input(effects.SnapshotProgressed(effect.effect_id))
             )
         upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
         return replace(upload, notes=await self._record_verification(upload, effect.node_id))
@@ -489,7 +489,7 @@ class BackupRunner:
                 # A worker that repeats the same message is stuck, so only a changed message counts as progress.
                 if state != reported_state and time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
                     reported_state, reported_at = state, time.monotonic()
-                    self._enqueue_input(effects.SnapshotProgressed(effect.request_id))
+                    self._enqueue_input(effects.SnapshotProgressed(effect.effect_id))
         if not progress.manifest_draft:
             detail = "it ended without a result"
             raise SnapshotWorkerFailed(node_id=effect.node_id, code="unknown", detail=detail)
@@ -504,7 +504,7 @@ class BackupRunner:
         manifest = decode_draft(progress.manifest_draft)
         size = BackupSize(manifest.totals.bytes_raw, manifest.totals.bytes_uploaded)
         return effects.SnapshotUploaded(
-            effect.request_id,
+            effect.effect_id,
             progress.manifest_draft,
             text,
             manifest.content_id,
@@ -548,7 +548,7 @@ class BackupRunner:
             "attempt": job.attempt,
             "lease_ms": job.timeouts.lease_ms,
             "drained": job.drains,
-            "drained_why": job.drain_why,
+            "drained_why": job.drain_reason,
             "replicas": job.replicas,
             "confirmed": len(job.agreeing),
             "started_ms": job.started_ms,

@@ -6,17 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from typing import Any
-
-import grpc.aio
 
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.model import BackupJob, job_to_message
 from coordinator.backup.runner import BackupRunner
 from quiesce.v1 import backup_pb2, backup_pb2_grpc
 from quiesce_core.server.admission import paginate
-
-Context = grpc.aio.ServicerContext[Any, Any]
+from quiesce_core.server.calls import Context
 
 BACKUPS_SERVICE = backup_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
 

@@ -34,7 +34,18 @@ from coordinator.backup.model import (
     is_replica_fault,
 )
 from coordinator.backup.replicas import ReplicaCandidate, ReplicaCriteria, choose_replica
-from quiesce.errors import BackupFailed, LeaseLost, QuiesceError
+from quiesce.errors import (
+    BackupFailed,
+    ClusterDegraded,
+    DeadlineExceeded,
+    LeaseLost,
+    NoCheckpoint,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    QuiesceError,
+    Unavailable,
+)
 from quiesce.text import format_duration
 
 # Steps in which the job holds the lease and renews it.
@@ -102,39 +113,41 @@ class Transition:
 
     def abort_step_effect(self) -> None:
         """Cancel the effect that the job waits for."""
-        self._abort_effect(self.job.ticket)
-        self.update_job(ticket=0)
+        self._abort_effect(self.job.effect_id)
+        self.update_job(effect_id=0)
 
     def abort_all_effects(self) -> None:
         """Cancel the effect that the job waits for, and a running renewal of the lease."""
         self.abort_step_effect()
         if self.job.lease is not None:
-            self._abort_effect(self.job.lease.renewal_request_id)
+            self._abort_effect(self.job.lease.renewal_effect_id)
 
-    def _abort_effect(self, request_id: int) -> None:
-        if request_id:
-            self._effects.append(effects.Abort(request_id, self.job.epoch))
+    def _abort_effect(self, effect_id: int) -> None:
+        if effect_id:
+            self._effects.append(effects.Abort(effect_id, self.job.epoch))
 
-    def _allocate_request_id(self) -> int:
-        self.update_job(tickets=self.job.tickets + 1)
-        return self.job.tickets
+    def _allocate_effect_id(self) -> int:
+        self.update_job(last_effect_id=self.job.last_effect_id + 1)
+        return self.job.last_effect_id
 
     def _build_lease_owner(self) -> str:
         return build_lease_owner(self.job.request.job_id, self.job.resumed)
 
     def _enter_step(self, step: BackupStep, wait_ms: int) -> int:
-        request_id = self._allocate_request_id()
-        self.update_job(step=step, ticket=request_id, deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms)
-        return request_id
+        effect_id = self._allocate_effect_id()
+        self.update_job(
+            step=step, effect_id=effect_id, deadline=self.now.mono_ms + wait_ms, progress_at=self.now.mono_ms
+        )
+        return effect_id
 
     # --- the way there
 
     def check_repository(self) -> None:
         """Check the repository, before any replica is drained."""
-        request_id = self._enter_step(BackupStep.CHECK, self.job.timeouts.check_ms)
+        effect_id = self._enter_step(BackupStep.CHECK, self.job.timeouts.check_ms)
         request = self.job.request
         self._effects.append(
-            effects.CheckRepository(request_id, 0, request.repository, request.create_repository, request.node_id)
+            effects.CheckRepository(effect_id, 0, request.repository, request.create_repository, request.node_id)
         )
 
     def restart_attempt(self) -> None:
@@ -146,13 +159,13 @@ class Transition:
         """Survey the cluster. If not `first`, survey it again within the same deadline."""
         timeouts = self.job.timeouts
         if first:
-            request_id = self._enter_step(
+            effect_id = self._enter_step(
                 BackupStep.CHOOSE, timeouts.choose_ms if self.job.attempt == 1 else timeouts.recover_ms
             )
         else:
-            request_id = self._allocate_request_id()
-            self.update_job(ticket=request_id)
-        self._effects.append(effects.SurveyCluster(request_id, 0, 0 if first else timeouts.poll_ms))
+            effect_id = self._allocate_effect_id()
+            self.update_job(effect_id=effect_id)
+        self._effects.append(effects.SurveyCluster(effect_id, 0, 0 if first else timeouts.poll_ms))
 
     def build_replica_criteria(self, node_id: int, *, wait_for_spare: bool) -> ReplicaCriteria:
         """Return the criteria for the choice of the replica.
@@ -175,21 +188,21 @@ class Transition:
 
     def transfer_leadership(self) -> None:
         """Make another node the leader."""
-        request_id = self._enter_step(BackupStep.TRANSFER, self.job.timeouts.transfer_ms)
-        self._effects.append(effects.TransferLeadership(request_id, 0, self.job.node_id))
+        effect_id = self._enter_step(BackupStep.TRANSFER, self.job.timeouts.transfer_ms)
+        self._effects.append(effects.TransferLeadership(effect_id, 0, self.job.node_id))
 
     def acquire_lease(self) -> None:
         """Request the lease."""
         job = self.job
-        request_id = self._enter_step(BackupStep.ACQUIRE, job.timeouts.acquire_ms)
+        effect_id = self._enter_step(BackupStep.ACQUIRE, job.timeouts.acquire_ms)
         self.update_job(lease_requested=True, requested_at=self.now.mono_ms)
         reason, ttl_ms = f"snapshot {job.snapshot_id}", job.timeouts.lease_ms
         owner, keep_serving = self._build_lease_owner(), job.keep_serving
-        self._effects.append(effects.AcquireLease(request_id, 0, job.node_id, owner, reason, ttl_ms, keep_serving))
+        self._effects.append(effects.AcquireLease(effect_id, 0, job.node_id, owner, reason, ttl_ms, keep_serving))
 
     def acquire_lease_without_drain(self, reason: str) -> None:
         """Request the lease without draining the replica."""
-        self.update_job(drains=False, drain_why=reason, keep_serving=True)
+        self.update_job(drains=False, drain_reason=reason, keep_serving=True)
         self.add_event(f"node {self.job.node_id} keeps serving: {reason}")
         self.acquire_lease()
 
@@ -217,8 +230,8 @@ class Transition:
         if self.job.keep_serving:
             self.continue_after_drain()
             return
-        request_id = self._enter_step(BackupStep.DRAIN, self.job.timeouts.drain_ms)
-        self._effects.append(effects.AwaitDrained(request_id, self.job.epoch, self.job.node_id))
+        effect_id = self._enter_step(BackupStep.DRAIN, self.job.timeouts.drain_ms)
+        self._effects.append(effects.AwaitDrained(effect_id, self.job.epoch, self.job.node_id))
 
     def continue_after_drain(self) -> None:
         """Continue with the checkpoint. After a move of the lease it already exists."""
@@ -229,26 +242,26 @@ class Transition:
 
     def propose_checkpoint(self) -> None:
         """Write the checkpoint command, whose log position the snapshot will contain."""
-        request_id = self._enter_step(BackupStep.PROPOSE, self.job.timeouts.propose_ms)
-        self._effects.append(effects.ProposeCheckpoint(request_id, self.job.epoch))
+        effect_id = self._enter_step(BackupStep.PROPOSE, self.job.timeouts.propose_ms)
+        self._effects.append(effects.ProposeCheckpoint(effect_id, self.job.epoch))
 
     def await_checkpoint(self, log_position: SnapshotPosition) -> None:
         """Wait until the replica has taken the checkpoint."""
         if log_position != self.job.log_position:
             self.update_job(log_position=log_position)
             self.add_event(f"the log position is term {log_position.term}, index {log_position.index}")
-        request_id = self._enter_step(BackupStep.CHECKPOINT, self.job.timeouts.checkpoint_ms)
-        self._effects.append(effects.AwaitCheckpoint(request_id, self.job.epoch, self.job.node_id, log_position.index))
+        effect_id = self._enter_step(BackupStep.CHECKPOINT, self.job.timeouts.checkpoint_ms)
+        self._effects.append(effects.AwaitCheckpoint(effect_id, self.job.epoch, self.job.node_id, log_position.index))
 
     def take_snapshot(self) -> None:
         """Have the replica's worker upload the pages."""
         job = self.job
         self.add_event("checkpoint created")
-        request_id = self._enter_step(BackupStep.SNAPSHOT, job.timeouts.stall_ms)
+        effect_id = self._enter_step(BackupStep.SNAPSHOT, job.timeouts.stall_ms)
         request = job.request
         self._effects.append(
             effects.TakeSnapshot(
-                request_id,
+                effect_id,
                 job.epoch,
                 job.node_id,
                 job.snapshot_id,
@@ -267,24 +280,27 @@ class Transition:
         if first:
             # A replica that hangs may still be working on its request.
             self.abort_step_effect()
-        request_id = (
+        effect_id = (
             self._enter_step(BackupStep.MOVE, self.job.timeouts.move_ms)
             if first
             else self._enter_or_retry_step(BackupStep.MOVE)
         )
         self._effects.append(
-            effects.SurveyCluster(request_id, self.job.epoch, 0 if first else self.job.timeouts.poll_ms)
+            effects.SurveyCluster(effect_id, self.job.epoch, 0 if first else self.job.timeouts.poll_ms)
         )
 
     def move_lease(self, choice: ReplicaCandidate) -> None:
         """Move the lease to another replica."""
-        request_id = self._enter_or_retry_step(BackupStep.MOVE)
+        effect_id = self._enter_or_retry_step(BackupStep.MOVE)
         keep_serving = not choice.drain
         self.update_job(
-            drains=choice.drain, drain_why=choice.drain_reason, keep_serving=keep_serving, progress_at=self.now.mono_ms
+            drains=choice.drain,
+            drain_reason=choice.drain_reason,
+            keep_serving=keep_serving,
+            progress_at=self.now.mono_ms,
         )
         ttl_ms = self.job.timeouts.lease_ms
-        self._effects.append(effects.MoveLease(request_id, self.job.epoch, choice.node_id, ttl_ms, keep_serving))
+        self._effects.append(effects.MoveLease(effect_id, self.job.epoch, choice.node_id, ttl_ms, keep_serving))
 
     def enter_fence_step(self, text: str) -> None:
         """Renew the lease once more: a job may publish only while it holds the lease."""
@@ -298,20 +314,20 @@ class Transition:
     def renew_before_publish(self, *, pause_ms: int) -> None:
         """Request the renewal that must precede the publication. The deadline is the end of the lease."""
         job = self.job
-        request_id = self._allocate_request_id()
+        effect_id = self._allocate_effect_id()
         expires_at = job.lease.expires_at if job.lease is not None else self.now.mono_ms
-        self.update_job(ticket=request_id, requested_at=self.now.mono_ms + pause_ms, deadline=expires_at)
+        self.update_job(effect_id=effect_id, requested_at=self.now.mono_ms + pause_ms, deadline=expires_at)
         ttl_ms, timeout_ms = job.timeouts.lease_ms, job.timeouts.compute_renew_interval_ms()
-        self._effects.append(effects.RenewLease(request_id, job.epoch, ttl_ms, timeout_ms, job.keep_serving, pause_ms))
+        self._effects.append(effects.RenewLease(effect_id, job.epoch, ttl_ms, timeout_ms, job.keep_serving, pause_ms))
 
     def publish_snapshot(self) -> None:
         """Write the manifest to the repository."""
         job = self.job
         self.add_event(f"the lease of epoch {job.epoch} is still valid")
-        request_id = self._enter_step(BackupStep.PUBLISH, job.timeouts.publish_ms)
+        effect_id = self._enter_step(BackupStep.PUBLISH, job.timeouts.publish_ms)
         self._effects.append(
             effects.Publish(
-                request_id, job.epoch, job.node_id, job.request.repository, job.draft, job.replica_content_ids
+                effect_id, job.epoch, job.node_id, job.request.repository, job.draft, job.replica_content_ids
             )
         )
         # The draft may have several megabytes, and is no longer needed.
@@ -320,8 +336,8 @@ class Transition:
     def settle_publication(self, failure: JobFailure | None, *, pause_ms: int = 0) -> None:
         """Find out whether the snapshot was published. If not, prevent it for ever."""
         self.update_job(unsettled=failure)
-        request_id, job = self._enter_or_retry_step(BackupStep.SETTLE), self.job
-        self._effects.append(effects.Withdraw(request_id, job.epoch, job.request.repository, job.snapshot_id, pause_ms))
+        effect_id, job = self._enter_or_retry_step(BackupStep.SETTLE), self.job
+        self._effects.append(effects.Withdraw(effect_id, job.epoch, job.request.repository, job.snapshot_id, pause_ms))
 
     # --- going on after another coordinator
 
@@ -330,31 +346,31 @@ class Transition:
         job = self.job
         left_at = job.left_at if job.step is BackupStep.RESUME else job.step
         self.update_job(
-            left_at=left_at, resumed=job.resumed + 1, ticket=0, deadline=0, lease=None, draft=b"", unsettled=None
+            left_at=left_at, resumed=job.resumed + 1, effect_id=0, deadline=0, lease=None, draft=b"", unsettled=None
         )
         self.add_event(text)
         self.find_lease()
 
     def find_lease(self, *, pause_ms: int = 0) -> None:
         """Look up the lease that the job holds. The recorded state of the job may be older than the lease."""
-        request_id = self._enter_or_retry_step(BackupStep.RESUME)
-        self._effects.append(effects.FindLease(request_id, self.job.epoch, self.job.request.job_id, pause_ms))
+        effect_id = self._enter_or_retry_step(BackupStep.RESUME)
+        self._effects.append(effects.FindLease(effect_id, self.job.epoch, self.job.request.job_id, pause_ms))
 
     def take_over_lease(self, *, pause_ms: int = 0) -> None:
         """Take over the lease. The previous coordinator is refused from then on."""
-        request_id, job = self._enter_or_retry_step(BackupStep.RESUME), self.job
+        effect_id, job = self._enter_or_retry_step(BackupStep.RESUME), self.job
         self.update_job(requested_at=self.now.mono_ms + pause_ms)
         self._effects.append(
-            effects.TakeOver(request_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms, pause_ms)
+            effects.TakeOver(effect_id, job.epoch, self._build_lease_owner(), job.timeouts.lease_ms, pause_ms)
         )
 
     def _enter_or_retry_step(self, step: BackupStep) -> int:
-        """Enter a step, or stay in it for another try within its deadline. Return the new ticket."""
+        """Enter a step, or stay in it for another try within its deadline. Return the new effect id."""
         if self.job.step is not step or not self.job.deadline:
             return self._enter_step(step, int(getattr(self.job.timeouts, f"{step.value}_ms")))
-        request_id = self._allocate_request_id()
-        self.update_job(ticket=request_id)
-        return request_id
+        effect_id = self._allocate_effect_id()
+        self.update_job(effect_id=effect_id)
+        return effect_id
 
     def record_takeover(self, fence: int) -> None:
         """Record that this coordinator has taken over the lease."""
@@ -372,12 +388,10 @@ class Transition:
         lease, timeouts = self.job.lease, self.job.timeouts
         if lease is None:
             return
-        request_id = self._allocate_request_id()
-        self.update_job(lease=replace(lease, renewal_request_id=request_id, requested_at=self.now.mono_ms))
+        effect_id = self._allocate_effect_id()
+        self.update_job(lease=replace(lease, renewal_effect_id=effect_id, requested_at=self.now.mono_ms))
         timeout_ms, keep_serving = timeouts.compute_renew_interval_ms(), self.job.keep_serving
-        self._effects.append(
-            effects.RenewLease(request_id, self.job.epoch, timeouts.lease_ms, timeout_ms, keep_serving)
-        )
+        self._effects.append(effects.RenewLease(effect_id, self.job.epoch, timeouts.lease_ms, timeout_ms, keep_serving))
 
     def return_replica_to_service(self, reason: str) -> None:
         """Return the replica to service at once. The job keeps the lease, and with it the checkpoint."""
@@ -398,13 +412,13 @@ class Transition:
         """Try the renewal again soon."""
         if self.job.lease is not None:
             renew_at = self.now.mono_ms + self.job.timeouts.compute_renew_retry_ms()
-            self.update_job(lease=replace(self.job.lease, renewal_request_id=0, renew_at=renew_at))
+            self.update_job(lease=replace(self.job.lease, renewal_effect_id=0, renew_at=renew_at))
 
     def release_stray_lease(self, epoch: int) -> None:
         """Release a lease that this job does not use."""
         job = self.job
         self._effects.append(
-            effects.ReleaseLease(self._allocate_request_id(), epoch, job.node_id, self._build_lease_owner())
+            effects.ReleaseLease(self._allocate_effect_id(), epoch, job.node_id, self._build_lease_owner())
         )
 
     # --- the way back
@@ -413,9 +427,9 @@ class Transition:
         """Cancel all running effects, and release the lease."""
         self.abort_all_effects()
         job = self.job
-        request_id = self._enter_step(BackupStep.RELEASE, job.timeouts.release_ms)
+        effect_id = self._enter_step(BackupStep.RELEASE, job.timeouts.release_ms)
         self.update_job(lease=None, draft=b"")
-        self._effects.append(effects.ReleaseLease(request_id, job.epoch, job.node_id, self._build_lease_owner()))
+        self._effects.append(effects.ReleaseLease(effect_id, job.epoch, job.node_id, self._build_lease_owner()))
 
     def start_next_attempt(self) -> None:
         """Start the next attempt."""
@@ -436,8 +450,8 @@ class Transition:
     def await_serving(self) -> None:
         """Wait until the replica serves again."""
         self.add_event("lease released")
-        request_id = self._enter_step(BackupStep.RETURN, self.job.timeouts.return_ms)
-        self._effects.append(effects.AwaitServing(request_id, self.job.epoch, self.job.node_id))
+        effect_id = self._enter_step(BackupStep.RETURN, self.job.timeouts.return_ms)
+        self._effects.append(effects.AwaitServing(effect_id, self.job.epoch, self.job.node_id))
 
     def finish_job(self, text: str) -> None:
         """End the job."""
@@ -452,7 +466,7 @@ class Transition:
 
 
 # Temporary errors: the failed replica may be restarting, or a new leader has not heard from all nodes yet.
-_MOVE_RETRY_REASONS = frozenset({"CLUSTER_DEGRADED", "NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "OUTCOME_UNKNOWN"})
+_MOVE_RETRY_ERRORS = (ClusterDegraded, NoLeader, NotLeader, Unavailable, OutcomeUnknown)
 
 
 def can_move_lease(transition: Transition) -> bool:
@@ -491,7 +505,7 @@ def handle_lease_moved(transition: Transition, node_id: int) -> None:
 
 def handle_move_failure(transition: Transition, failure: JobFailure) -> None:
     """After a temporary error, survey the cluster again until the step's deadline. Otherwise give up."""
-    if failure.reason in _MOVE_RETRY_REASONS:
+    if failure.is_instance(_MOVE_RETRY_ERRORS):
         transition.add_event_once(f"no other replica can continue yet: {failure.message}")
         transition.survey_for_other_replica(first=False)
     else:
@@ -505,9 +519,9 @@ def abandon_log_position(transition: Transition) -> None:
 
 
 # Errors that an election causes while the checkpoint command is written. The replica is not at fault.
-_PROPOSE_RETRY_REASONS = frozenset({"NO_LEADER", "NOT_LEADER", "UNAVAILABLE", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN"})
+_PROPOSE_RETRY_ERRORS = (NoLeader, NotLeader, Unavailable, DeadlineExceeded, OutcomeUnknown)
 # Errors that a restart of the replica causes. If the request names this replica, it is tried again.
-_RESTART_REASONS = frozenset({"UNAVAILABLE", "NO_CHECKPOINT"})
+_RESTART_ERRORS = (Unavailable, NoCheckpoint)
 
 
 def retry_or_fail_job(transition: Transition, failure: JobFailure) -> None:
@@ -515,8 +529,8 @@ def retry_or_fail_job(transition: Transition, failure: JobFailure) -> None:
     job = transition.job
     replica_at_fault = is_replica_fault(job.step, failure)
     node_requested = job.request.node_id != 0
-    retry_same_node = job.step is BackupStep.PROPOSE and failure.reason in _PROPOSE_RETRY_REASONS
-    retry_same_node = retry_same_node or (replica_at_fault and node_requested and failure.reason in _RESTART_REASONS)
+    retry_same_node = job.step is BackupStep.PROPOSE and failure.is_instance(_PROPOSE_RETRY_ERRORS)
+    retry_same_node = retry_same_node or (replica_at_fault and node_requested and failure.is_instance(_RESTART_ERRORS))
     try_other_node = replica_at_fault and not node_requested
     if not (retry_same_node or try_other_node) or job.attempt >= job.timeouts.attempts:
         end_job(transition, JobOutcome.FAILED, failure)
@@ -589,7 +603,7 @@ def handle_lease_found(transition: Transition, response: effects.LeaseFound) -> 
 
 def handle_resume_failure(transition: Transition, failure: JobFailure) -> None:
     """Continue without the lease if it has ended. Otherwise ask again until the deadline."""
-    if failure.reason == LeaseLost.reason():
+    if failure.is_instance(LeaseLost):
         continue_job(transition)
     else:
         transition.add_event_once(f"the job cannot continue yet: {failure.message}")

@@ -37,7 +37,7 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
 
     location: str
     repository_id: str
-    there: list[str]
+    present: list[str] = msgspec.field(name="there")
     missing: dict[str, int]
 
 
@@ -45,13 +45,13 @@ def update_inventory(
     inventory: RepositoryInventory, present_ids: Collection[str], deleted_ids: Collection[str], now_ms: int
 ) -> RepositoryInventory:
     """Return the state after `inventory`. `deleted_ids` are snapshots that were deleted by Quiesce."""
-    missing_ids = {*inventory.there, *inventory.missing}.difference(present_ids, deleted_ids)
+    missing_ids = {*inventory.present, *inventory.missing}.difference(present_ids, deleted_ids)
     missing = {
         snapshot_id: inventory.missing.get(snapshot_id, now_ms)
         for snapshot_id in sorted(missing_ids)[-MAX_WATCHED_SNAPSHOTS:]
     }
     # Ids begin with the time.
-    return msgspec.structs.replace(inventory, there=sorted(present_ids)[-MAX_WATCHED_SNAPSHOTS:], missing=missing)
+    return msgspec.structs.replace(inventory, present=sorted(present_ids)[-MAX_WATCHED_SNAPSHOTS:], missing=missing)
 
 
 class MissingSnapshotMonitor:
@@ -99,7 +99,7 @@ class MissingSnapshotMonitor:
         def read_snapshot_ids(repository: Repository) -> tuple[Protection, set[str], set[str]]:
             # Read the snapshots first, because a deletion writes its note before it removes the snapshot.
             snapshot_ids = repository.list_snapshot_ids()
-            absent_ids = {*entry.value.there, *entry.value.missing} - snapshot_ids if entry else set()
+            absent_ids = {*entry.value.present, *entry.value.missing} - snapshot_ids if entry else set()
             return repository.protection, snapshot_ids, markers.find_deleted_snapshots(repository.objects, absent_ids)
 
         # Read this first. If another coordinator stores snapshots meanwhile, the result of this look is refused.

@@ -9,8 +9,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
-import grpc.aio
-
 from coordinator.backup.replicas import drain_from_message, drain_to_message
 from coordinator.drills.drill import Drill, RunningDrill, drill_to_message
 from coordinator.drills.drills import RestoreDrills
@@ -32,6 +30,7 @@ from quiesce.v1.policy_pb2 import RetentionRules
 from quiesce.v1.policy_pb2_grpc import PoliciesServicer
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
 from quiesce_core.snapshot.manifest import LATEST
 
 
@@ -210,7 +209,6 @@ def policy_to_message(policy: BackupPolicy, now_ms: int) -> policy_pb2.Policy:
 
 POLICIES_SERVICE = policy_pb2.DESCRIPTOR.services_by_name["Policies"].full_name
 MAX_RUNS = 1_000
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class PoliciesService(PoliciesServicer):

@@ -8,9 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any
-
-import grpc.aio
 
 from coordinator.backup.lineage import LineageChecker
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
@@ -47,13 +44,13 @@ from quiesce_core.repository.removal import (
 from quiesce_core.repository.restore_check import check_restorable
 from quiesce_core.server.access import require_right
 from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
 MAX_REASON_CHARACTERS = 1_000
-Context = grpc.aio.ServicerContext[Any, Any]
 # An answer names at most this many other clusters, and as many of their policies.
 MAX_LISTED_OTHERS = 100
 

@@ -44,7 +44,7 @@ class Spool:
     Args:
         path: the parent directory. It is created at its first use.
         max_bytes: maximum bytes of all transfers together.
-        most: maximum number of transfers at a time.
+        max_transfers: maximum number of transfers at a time.
     """
 
     def __init__(self, path: Path, *, max_bytes: int, max_transfers: int) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import grpc.aio
 import msgspec
@@ -34,11 +33,11 @@ from quiesce.v1.transfer_pb2 import (
 )
 from quiesce.v1.transfer_pb2_grpc import TransfersServicer
 from quiesce_core.server.access import authorize_current_caller
+from quiesce_core.server.calls import Context
 
 TRANSFER_SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfers"].full_name
 _CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class TransferService(TransfersServicer):

@@ -35,7 +35,7 @@ from nodes.raft import initialise_log
 from nodes.raft.disk import check_not_rolled_back
 from nodes.raft.transport import IncomingCall, PeerServer, call_peer
 from nodes.service.members import build_member_message
-from nodes.service.requests import Context, start_rejecting_server
+from nodes.service.requests import start_rejecting_server
 from nodes.state.membership import MAX_VOTERS
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
@@ -54,6 +54,7 @@ from quiesce.errors import (
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce_core.base.durable_files import sync_directory
+from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
 

@@ -100,7 +100,7 @@ class CheckpointReceiver:
             sender=sender,
             checkpoint=offer.checkpoint_id,
             bytes=offer.total_bytes,
-            there=await self._run_in_disk_thread(sum_file_sizes, self._directory / offer.checkpoint_id),
+            received_bytes=await self._run_in_disk_thread(sum_file_sizes, self._directory / offer.checkpoint_id),
             files=len(received.files),
         )
         return received

@@ -65,7 +65,7 @@ class Consensus:
     """Replicates commands to a state machine. All methods except the constructor must run on the event loop.
 
     Args:
-        get_member_addresses: address of each node id. Used until the state contains a Membership. This node's own
+        members: address of each node id. Used until the state contains a Membership. This node's own
             address is always used: it is sent to the peers.
         directory: contains a log, made by `initialise_log`.
         on_removed: called on the event loop when this node was removed from the cluster and its vote is no longer

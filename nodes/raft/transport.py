@@ -22,6 +22,7 @@ import structlog
 from google.protobuf.message import DecodeError, Message
 
 from quiesce import errors
+from quiesce.addresses import split_address
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable, WrongCertificate
 from quiesce.limits import (
     MEBIBYTE,
@@ -138,12 +139,12 @@ async def open_peer_call(
     Raises:
         Unavailable: there is no connection.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     context = create_internal_client_context()
     try:
         async with asyncio.timeout(_CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
-                host.strip("[]"), int(port), ssl=context, server_hostname=tls.DNS_NAME if context else None
+                host, port, ssl=context, server_hostname=tls.DNS_NAME if context else None
             )
     except TimeoutError:
         raise Unavailable(

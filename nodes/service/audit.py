@@ -3,13 +3,14 @@
 
 from __future__ import annotations
 
-from nodes.service.requests import ClientCalls, Context, Proposer, ViewProvider
+from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
 
 # Reading them takes some milliseconds, and other calls wait meanwhile.
 _PAGE_ENTRIES = 500

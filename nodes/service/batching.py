@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import structlog
 
-from nodes.service.requests import ClientCalls, Context, Proposer, ViewProvider, get_remaining_timeout_s
-from nodes.service.validation import may_exceed_index_key_limit, validate_and_encode_write, validate_get_request
+from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
+from nodes.service.validation import validate_get_request
+from nodes.service.writes import WriteHandler
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
@@ -37,13 +38,12 @@ from quiesce.v1.record_pb2 import (
     GetResponse,
     LookupMatch,
     LookupRequest,
+    LookupResponse,
     WriteRequest,
 )
 from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code
-
-if TYPE_CHECKING:
-    from nodes.service.records import RecordsService
 
 Part = CombineResponse.Part
 Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
@@ -57,17 +57,25 @@ _log = structlog.get_logger("records")
 
 
 class BatchExecutor:
-    """Executes the requests of combined calls. Each gets its own answer or error."""
+    """Executes the requests of combined calls. Each gets its own answer or error.
+
+    `get` and `lookup` are the handlers of single calls.
+    """
 
     def __init__(
         self,
-        records: RecordsService,
         calls: ClientCalls,
         reads: ViewProvider,
         proposals: Proposer,
         latencies: ClientLatencies,
+        *,
+        writes: WriteHandler,
+        get: Callable[[GetRequest, Context], Awaitable[GetResponse]],
+        lookup: Callable[[LookupRequest, Context], Awaitable[LookupResponse]],
     ) -> None:
-        self._records = records
+        self._writes = writes
+        self._get = get
+        self._lookup = lookup
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
@@ -129,10 +137,7 @@ class BatchExecutor:
 
     def _is_small_write(self, request: WriteRequest) -> bool:
         """Return whether a write can share a log entry. Others may need a thread to check them."""
-        if request.ByteSize() > _SMALL_WRITE_BYTES:
-            return False
-        schema = self._reads.find_schema(request.database)
-        return schema is None or not schema.message.indexes or not may_exceed_index_key_limit(schema, request)
+        return request.ByteSize() <= _SMALL_WRITE_BYTES and self._writes.find_schema_for_key_check(request) is None
 
     async def _execute_group(
         self,
@@ -180,12 +185,11 @@ class BatchExecutor:
         self, writes: dict[int, WriteRequest], response: CombineResponse, limit_bytes: int, context: Context
     ) -> None:
         """Propose small writes together."""
-        self._records.admit_write(context)
+        self._writes.admit_call(context)
         encoded_writes: dict[int, bytes] = {}
         for part_index, request in writes.items():
             try:
-                self._reads.check_session_owner(request)
-                encoded_writes[part_index] = validate_and_encode_write(request)
+                encoded_writes[part_index] = self._writes.validate_and_encode(request)
             except Exception as error:  # noqa: BLE001  as above
                 _add_error_part(response, part_index, error)
         if not encoded_writes:
@@ -195,9 +199,7 @@ class BatchExecutor:
         )
         for part_index, outcome in zip(encoded_writes, outcomes, strict=True):
             if outcome.HasField("failure"):
-                _add_error_part(
-                    response, part_index, build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
-                )
+                _add_error_part(response, part_index, build_outcome_error(outcome))
             elif outcome.write.ByteSize() > limit_bytes:
                 _add_error_part(response, part_index, MaxResponseBytesExceeded(limit=limit_bytes))
             else:
@@ -225,19 +227,19 @@ class BatchExecutor:
     ) -> None:
         """Execute one request like a call of its own. A read gets at most BATCHED_RESPONSE_BYTES."""
         ((part_index, part),) = parts.items()
-        response_part, records = Part(place=part_index), self._records
+        response_part = Part(place=part_index)
         match part.WhichOneof("request"):
             case "write":
-                records.admit_write(context)
-                response_part.write.CopyFrom(await records.Write(part.write, context))
+                self._writes.admit_call(context)
+                response_part.write.CopyFrom(await self._writes.execute(part.write, context))
             case "get":
                 part.get.max_response_bytes = min(get_max_response_bytes(part.get), limit_bytes, BATCHED_RESPONSE_BYTES)
-                response_part.get.CopyFrom(await records.Get(part.get, context))
+                response_part.get.CopyFrom(await self._get(part.get, context))
             case "lookup":
                 part.lookup.max_response_bytes = min(
                     get_max_response_bytes(part.lookup), limit_bytes, BATCHED_RESPONSE_BYTES
                 )
-                response_part.lookup.CopyFrom(lookup_response := await records.Lookup(part.lookup, context))
+                response_part.lookup.CopyFrom(lookup_response := await self._lookup(part.lookup, context))
                 if is_truncated_by_size(part.lookup, lookup_response.matches):
                     # Alone, the same lookup finds more.
                     raise MaxResponseBytesExceeded(limit=part.lookup.max_response_bytes)

@@ -13,7 +13,7 @@ import structlog
 
 from nodes.levels import CHECKSUMS_LEVEL
 from nodes.raft import Consensus
-from nodes.service.requests import ClientCalls, Context, Proposer, ViewProvider
+from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from nodes.service.validation import needs_stepwise_index_build, validate_alter_request, validate_database_name
 from nodes.state import ReplicatedState
 from nodes.state.commands import INDEX_BUILDS_LEVEL
@@ -25,6 +25,7 @@ from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.admission import get_max_response_bytes, paginate
+from quiesce_core.server.calls import Context
 
 # Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
 _POLL_INTERVAL_S = 0.1

@@ -15,7 +15,7 @@ from nodes.service.serving_control import ServingControl
 from nodes.state import ReplicatedState, membership
 from nodes.state.leases import get_drained_node_id
 from quiesce import __version__, errors
-from quiesce.addresses import to_client_address, to_internal_address
+from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import (
     ClusterDegraded,
     InvalidRequest,
@@ -318,7 +318,7 @@ class ClusterMembers:
 
 def build_member_message(node_id: int, address: str) -> node_pb2.Member:
     """Return a member as clients get it, with the two parts of its address."""
-    internal_port = int(to_internal_address(address).rpartition(":")[2])
+    _, internal_port = split_address(to_internal_address(address))
     return node_pb2.Member(node_id=node_id, address=to_client_address(address), internal_port=internal_port)
 
 

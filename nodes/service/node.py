@@ -16,7 +16,7 @@ from nodes.levels import LEVEL
 from nodes.raft import Consensus
 from nodes.service.free_space import Watermark
 from nodes.service.members import ClusterMembers, check_drainable
-from nodes.service.requests import ClientCalls, Context, Proposer, get_remaining_timeout_s
+from nodes.service.requests import ClientCalls, Proposer, get_remaining_timeout_s
 from nodes.service.serving import ServingGate, check_can_drain, check_ttl
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
@@ -30,6 +30,7 @@ from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.protection import Protection
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.tls import read_certificate_expiry_s
 

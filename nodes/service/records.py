@@ -17,24 +17,16 @@ import structlog
 
 from nodes.service.batching import BatchExecutor, is_truncated_by_size
 from nodes.service.databases import strip_definition_if_too_large
-from nodes.service.requests import (
-    ClientCalls,
-    Context,
-    Proposer,
-    ViewProvider,
-    get_remaining_timeout_s,
-    raise_on_failure,
-)
+from nodes.service.requests import ClientCalls, Proposer, ViewProvider
 from nodes.service.validation import (
-    check_index_key_bytes,
-    may_exceed_index_key_limit,
-    validate_and_encode_write,
     validate_database_name,
     validate_get_request,
     validate_lookup_request,
     validate_rid,
 )
 from nodes.service.views import OpenViews, get_online_database, send_stream_message
+from nodes.service.writes import WriteHandler
+from nodes.state.sessions import encode_session_label
 from nodes.store import StoreView
 from nodes.store.view import PackedRecords
 from quiesce.errors import (
@@ -46,12 +38,13 @@ from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 
 # Callers that read their answers slowly must not block others until their deadlines.
 SLOT_TIMEOUT_S = 2.0
-MESSAGE_RECORDS = 2_000
-MESSAGE_BYTES = 512 << 10
+SCAN_RESPONSE_RECORDS = 2_000
+SCAN_RESPONSE_BYTES = 512 << 10
 Message = TypeVar("Message")
 # A point read takes about a microsecond, and a thread costs about fifty. So up to this many records are read on the
 # event loop, unless they are large, because the loop does nothing else in the meantime.
@@ -78,13 +71,15 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         scan_stall_s: float,
     ) -> None:
         self._calls = calls
-        self._reads = reads
         self._proposals = proposals
         self._threads = threads
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
         self._large_slots = LargeResponseSlots(calls)
-        self._batch_executor = BatchExecutor(self, calls, reads, proposals, latencies)
+        self.writes = WriteHandler(calls, reads, proposals, threads)
+        self._batch_executor = BatchExecutor(
+            calls, reads, proposals, latencies, writes=self.writes, get=self.Get, lookup=self.Lookup
+        )
 
     async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
         """Read records by id, all at the same log index."""
@@ -139,37 +134,17 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         async for response in self._batch_executor.execute(request, context):
             yield response
 
-    def admit_write(self, context: Context) -> None:
-        """Check a call of `Write` before its message is read, because a batch may be large.
-
-        Raises:
-            WrongCluster, NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
-        """
-        self._calls.check_cluster_id(context)
-        self._proposals.check_accepts_writes()
-
     async def Write(self, request: record_pb2.WriteRequest, context: Context) -> record_pb2.WriteResponse:
-        """Propose a batch of operations. `admit_write` has already checked the call."""
-        self._reads.check_session_owner(request)
-        encoded = validate_and_encode_write(request)
-        timeout_s = get_remaining_timeout_s(context)
-        schema = self._reads.find_schema(request.database)
-        if schema is not None and schema.message.indexes and may_exceed_index_key_limit(schema, request):
-            # This may decode all documents.
-            await asyncio.wrap_future(self._threads.submit(check_index_key_bytes, schema, request))
-        (outcome,) = await self._proposals.propose_writes(
-            [encoded], needs_space=bool(request.operations), timeout_s=timeout_s
-        )
-        return raise_on_failure(outcome).write
+        """Propose a batch of operations. `writes.admit_call` has already checked the call."""
+        return await self.writes.execute(request, context)
 
     async def OpenSession(
         self, request: record_pb2.OpenSessionRequest, context: Context
     ) -> record_pb2.OpenSessionResponse:
         """Propose a new session."""
         timeout_s = self._calls.admit_change(context, request)
-        if (caller := CALLER.get()) is not None:
-            # `Sessions.get_owner` reads it.
-            request.client = f"{caller.name}\n{request.client}"
+        caller = CALLER.get()
+        request.client = encode_session_label(owner="" if caller is None else caller.name, client=request.client)
         return (await self._proposals.propose(timeout_s=timeout_s, open_session=request)).open_session
 
     async def _run_read(
@@ -305,7 +280,7 @@ def generate_scan_responses(
             parts, first, count, size = [header], False, 0, len(header)
         parts.append(encoded)
         count, size = count + records, size + len(encoded)
-        if count >= MESSAGE_RECORDS or size >= MESSAGE_BYTES:
+        if count >= SCAN_RESPONSE_RECORDS or size >= SCAN_RESPONSE_BYTES:
             yield b"".join(parts)
             parts, first, count, size = [header], False, 0, len(header)
     if count or first:
@@ -352,7 +327,7 @@ def generate_index_scan_responses(
     for entry in _flatten_batches(view.scan_index(request.database, request.index_name)):
         message.entries.append(entry)
         size += len(entry.key) + 16
-        if size >= MESSAGE_BYTES:
+        if size >= SCAN_RESPONSE_BYTES:
             yield message
             message, size = record_pb2.ScanIndexResponse(index=index), 0
     yield message

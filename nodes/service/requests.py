@@ -51,9 +51,9 @@ from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.server.access import CALLER, Caller, hash_token
+from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 
-Context = grpc.aio.ServicerContext[Any, Any]
 CLUSTER_ID_KEY = "quiesce-cluster-id"
 NODE, RECORDS = "quiesce.v1.Node", "quiesce.v1.Records"
 # Their health says whether the node serves clients.
@@ -381,7 +381,7 @@ class LogClock:
     """Unix milliseconds for commands.
 
     Args:
-        get_quorum_time_ms: returns the Unix milliseconds that the clocks of a majority have reached; 0: unknown.
+        agreed_ms: returns the Unix milliseconds that the clocks of a majority have reached; 0: unknown.
         monotonic: returns seconds.
     """
 
@@ -484,8 +484,13 @@ def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
         QuiesceError: the state machine refused the command for this reason.
     """
     if outcome.HasField("failure"):
-        raise errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+        raise build_outcome_error(outcome)
     return outcome
+
+
+def build_outcome_error(outcome: peer_pb2.Outcome) -> QuiesceError:
+    """Return the error of an outcome that is a failure."""
+    return errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
 
 
 async def start_rejecting_server(server: RpcServer, error: QuiesceError) -> None:

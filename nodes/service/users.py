@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from nodes.service.requests import ClientCalls, Context, Proposer, UserTokens, get_remaining_timeout_s
+from nodes.service.requests import ClientCalls, Proposer, UserTokens, get_remaining_timeout_s
 from nodes.state import ReplicatedState
 from quiesce.errors import (
     InvalidRequest,
@@ -41,6 +41,7 @@ from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInf
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, hash_token
 from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context, get_peer_host
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 _PASSWORD_CHARACTERS = range(8, 1_001)
@@ -69,7 +70,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._calls.check_cluster_id(context)
         # Only the leader has the latest passwords. Refuse the call before the expensive part.
         self._proposals.check_accepts_writes()
-        source = context.peer().rpartition(":")[0]
+        source = get_peer_host(context)
         async with self._log_in_limiter.admit_attempt(request.name, source) as attempt:
             account = self._state.store.state.accounts.get(request.name)
             # A user that does not exist must take the same time.

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import AsyncIterator
 from typing import Any, NoReturn
 
-from nodes.service.requests import ClientCalls, Context, ViewProvider
+from nodes.service.requests import ClientCalls, ViewProvider
 from nodes.service.validation import validate_database_name
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
@@ -19,6 +19,7 @@ from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytes
 from quiesce.limits import VIEW_S
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
 
 ReadRequest = record_pb2.GetRequest | record_pb2.LookupRequest | record_pb2.ScanRequest | record_pb2.ScanIndexRequest
 # The part of the store that a request scans. A view can run one scan of each at a time.

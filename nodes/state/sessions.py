@@ -26,18 +26,36 @@ from quiesce.v1.record_pb2 import OpenSessionResponse, WriteRequest
 EXPIRES_AFTER_MS = 3_600_000
 MAX_OUTCOMES = SESSION_OUTCOMES
 MAX_SESSIONS = SESSIONS
-_MAX_CLIENT_BYTES = 256
+_MAX_LABEL_BYTES = 256
+_OWNER_SEPARATOR = "\n"
 _DIGEST_BYTES = 16
 
 
 @dataclass(slots=True)
 class _Session:
-    client: bytes
+    # From `encode_session_label`.
+    label: bytes
     last_used_ms: int
     # Writes with a sequence up to this one are refused. Their outcomes are deleted.
     discarded_through: int = 0
     # The sequences whose outcomes are kept, with the size of each outcome in bytes.
     outcome_sizes: dict[int, int] = field(default_factory=dict)
+    # The user that has opened the session; empty: none.
+    owner: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        owner, separator, _ = self.label.partition(_OWNER_SEPARATOR.encode())
+        self.owner = owner.decode() if separator else ""
+
+
+def encode_session_label(*, owner: str, client: str) -> str:
+    """Return the user, if any, and the client's name as one text, for `OpenSessionRequest.client` in the log.
+
+    The log and the store have one field for both, and older nodes must be able to apply it. Only this module knows the
+    format. A client's name cannot pass for an owner.
+    """
+    client = client.replace(_OWNER_SEPARATOR, " ")
+    return f"{owner}{_OWNER_SEPARATOR}{client}" if owner else client
 
 
 def encode_canonical(request: WriteRequest) -> bytes:
@@ -74,11 +92,11 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, session_id: int, client: str, now_ms: int) -> OpenSessionResponse:
-        """Open a session. If there are too many, the least recently used one is closed."""
+    def open(self, session_id: int, label: str, now_ms: int) -> OpenSessionResponse:
+        """Open a session with a label from `encode_session_label`. At the limit, close the least recently used one."""
         if len(self._sessions) >= MAX_SESSIONS and (evicted_id := self._find_least_recently_used()) is not None:
             self._delete_session(evicted_id)
-        session = _Session(client.encode()[:_MAX_CLIENT_BYTES], now_ms)
+        session = _Session(label.encode()[:_MAX_LABEL_BYTES], now_ms)
         self._sessions[session_id] = session
         self._store_session(session_id, session)
         return OpenSessionResponse(session_id=session_id, expires_after_ms=EXPIRES_AFTER_MS)
@@ -100,8 +118,7 @@ class Sessions:
         Empty: the session is unknown, or an earlier version or a cluster without users has opened it.
         """
         session = self._sessions.get(session_id)
-        name, line_break, _ = (b"" if session is None else session.client).partition(b"\n")
-        return name.decode() if line_break else ""
+        return "" if session is None else session.owner
 
     def expire_idle(self, now_ms: int) -> None:
         """Close the sessions that were unused for too long."""
@@ -196,7 +213,7 @@ class Sessions:
         self._changes[keys.session_key(session_id)] = None
 
     def _store_session(self, session_id: int, session: _Session) -> None:
-        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.client
+        value = keys.SESSION_VALUE.pack(session.last_used_ms, session.discarded_through) + session.label
         self._changes[keys.session_key(session_id)] = value
 
     def _load_sessions(self) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 import grpc.aio
 
+from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
@@ -270,7 +271,10 @@ def split_addresses(addresses: str | Sequence[str]) -> list[str]:
     if not stripped_addresses:
         raise InvalidRequest(detail="the address is missing; an example is 127.0.0.1:7101")
     for address in stripped_addresses:
-        host, _, port = address.rpartition(":")
-        if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        try:
+            host, port = split_address(address)
+        except ValueError:
+            host, port = "", 0
+        if not port or "/" in host:
             raise arguments.build_argument_error("addresses", "host and port, such as 127.0.0.1:7101", address)
     return list(dict.fromkeys(stripped_addresses))

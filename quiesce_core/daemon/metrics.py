@@ -21,6 +21,7 @@ from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
+from quiesce.addresses import split_address
 from quiesce.errors import AddressInUse
 from quiesce.limits import METRICS_CONNECTIONS
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
@@ -186,11 +187,11 @@ def serve_metrics(
     if not address:
         yield 0
         return
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     registry = CollectorRegistry()
     registry.register(_EventLoopCollector(collect))
     try:
-        server = _MetricsServer(host.strip("[]"), int(port))
+        server = _MetricsServer(host, port)
     except OSError as error:
         raise AddressInUse(address=address, detail=error.strerror or str(error)) from error
     server.set_app(_add_health_probes(make_wsgi_app(registry), is_ready))

@@ -278,7 +278,7 @@ class ImportCheck:
     Args (of the constructor):
         plan: the file, and the new ids of its records.
         cluster_indexes: the indexes of each record cluster, by its id in the file.
-        client, database, there: for a merge, the existing database and the names of its unique indexes.
+        client, database, existing_unique_indexes: for a merge, the existing database and its unique indexes.
         check_record: for a merge, a further check of each record. It raises InvalidDocument.
         on_skip: called for each record that cannot be imported. The plan's survey excludes the record from then on.
         on_progress: called with the part of the file that was read, 0 to 1.

@@ -19,9 +19,7 @@ from contextlib import AbstractContextManager, aclosing, contextmanager, nullcon
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, cast
-from urllib.parse import unquote
 
-import grpc.aio
 import structlog
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor
@@ -66,8 +64,8 @@ from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.record_pb2 import CombineRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit_trail import AuditTrail
+from quiesce_core.server.calls import Context, get_peer_host
 
-Context = grpc.aio.ServicerContext[Any, Any]
 Rights = frozenset[Right.ValueType]
 
 ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
@@ -98,8 +96,6 @@ _AUDITED_METHODS = {
 }
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
-# After these results the client repeats the call at another node, which records it.
-_REDIRECT_REASONS = {NotLeader.reason(), NoLeader.reason()}
 _MAX_SUBJECT_CHARACTERS = 200
 # The fields of a request that say what it is about. Others may have secrets, or be long.
 _SUBJECT_FIELDS = (
@@ -401,8 +397,7 @@ class MethodAccess:
             )
 
     def _build_audit_entry(self, context: Context, user: str, result: str, **fields: Any) -> AuditEntry:
-        # Such as ipv4:127.0.0.1:50000 or ipv6:%5B::1%5D:50000.
-        source = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+        source = get_peer_host(context)
         call = self._method.removeprefix("/quiesce.v1.")
         return AuditEntry(time_ms=clock_ms(), user=user, source=source, call=call, result=result, count=1, **fields)
 
@@ -439,11 +434,14 @@ class MethodAccess:
             for name in _SUBJECT_FIELDS
             if (value := getattr(subject_message, name, None))
         }
+        is_redirected = False
         try:
             yield
             result = "OK"
         except QuiesceError as error:
             result = error.reason()
+            # The client repeats such a call at another node, which records it.
+            is_redirected = isinstance(error, NotLeader | NoLeader)
             raise
         finally:
             refused = result != "OK" and self._required_right in _UNPRIVILEGED_RIGHTS
@@ -455,7 +453,7 @@ class MethodAccess:
             # Lines with the event AUDIT are never dropped. So strangers must not be able to cause many.
             event = "call refused" if refused else AUDIT_EVENT
             self._log.info(event, user=user, call=self._method, source=context.peer(), result=result, subject=subject)
-            if self._authorizer is not None and result not in _REDIRECT_REASONS:
+            if self._authorizer is not None and not is_redirected:
                 entry = self._build_audit_entry(context, user, result, chain=chain, subject=subject)
                 (self._authorizer.audit.count_refusal if refused else self._authorizer.audit.add)(entry)
 

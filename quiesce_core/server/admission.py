@@ -48,9 +48,9 @@ from quiesce.limits import (
 from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import Authorizer, MethodAccess
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import MethodCounts, RecentLatencies, RequestCounts
 
-Context = grpc.aio.ServicerContext[Any, Any]
 AdmissionCheck = Callable[[Context], None] | None
 Item = TypeVar("Item", bound=Message)
 # Smaller answers are not counted, because those of all open calls together take no more memory than a few large ones.

@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram
+from quiesce_core.server.calls import Context
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +137,6 @@ class ClientLatencies:
         )
 
 
-Context = grpc.aio.ServicerContext[Any, Any]
 OK = grpc.StatusCode.OK.name
 # The callers of these calls have waited until the end, until they gave up, or until their deadline.
 _LATENCY_CODES = {OK, grpc.StatusCode.CANCELLED.name, grpc.StatusCode.DEADLINE_EXCEEDED.name}

@@ -14,6 +14,7 @@ from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
+from quiesce.addresses import split_address
 from quiesce.errors import AddressInUse, ServerOverloaded
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce_core.server import tls
@@ -28,13 +29,13 @@ def open_listening_socket(address: str) -> socket.socket:
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family)
     try:
         # With this option, old connections that still close do not block the address.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((host.strip("[]"), int(port)))
+        listener.bind((host, port))
         listener.listen()
     except OSError as error:
         listener.close()

@@ -17,6 +17,7 @@ from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_tools.web.record_json import convert_json_parameters
 from quiesce_tools.web.sessions import WebSessions
@@ -24,7 +25,6 @@ from quiesce_tools.web.sessions import WebSessions
 QUERY_SERVICE = "quiesce.v1.Query"
 # Rows travel in messages of about this size, so that the first ones arrive early.
 _BATCH_BYTES = 256 << 10
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class QueryService(query_pb2_grpc.QueryServicer):

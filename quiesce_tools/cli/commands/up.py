@@ -22,7 +22,7 @@ import msgspec
 from click.core import ParameterSource
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
-from quiesce.addresses import to_internal_address
+from quiesce.addresses import join_address, split_address, to_internal_address
 from quiesce.client import AsyncBackups, AsyncClient
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
@@ -46,7 +46,7 @@ from quiesce_tools.cli.supervisor import COORDINATOR, ChildProcesses
 _CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
 # They are renewed at each start.
 _CERTIFICATE_DAYS = 825
-_DEFAULT_PORT = "7100"
+_DEFAULT_PORT = 7100
 
 
 @click.command(name="up")
@@ -154,12 +154,12 @@ def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
 def _check_options_match_layout(ctx: click.Context, layout: ClusterLayout) -> None:
     """Refuse options that contradict the cluster in the directory."""
     explicit_options = {name for name in ctx.params if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
-    port = int(layout.coordinator.rpartition(":")[2])
+    host, port = split_address(layout.coordinator)
     contradictions = {
         "nodes": (ctx.params["nodes"], len(layout.members)),
         "first_port": (ctx.params["first_port"], port),
         "repository": (ctx.params["repository"], layout.repository),
-        "host": (ctx.params["host"], layout.coordinator.rpartition(":")[0]),
+        "host": (ctx.params["host"].strip("[]"), host),
     }
     for name, (requested, actual) in contradictions.items():
         if name in explicit_options and requested != actual:
@@ -242,7 +242,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     Return the name of the context. If the administrator is new, also return its name and password. If the users of a
     restored cluster include no administrator of that name, also return the command to log in.
     """
-    port, nodes = layout.coordinator.rpartition(":")[2], ",".join(layout.members.values())
+    port, nodes = split_address(layout.coordinator)[1], ",".join(layout.members.values())
     name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
     previous = contexts.contexts.get(name)
     access = {"context": name}
@@ -317,7 +317,7 @@ def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None)
 
 def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int) -> str:
     """Return where a node serves its metrics; number 0: the coordinator."""
-    return f"{layout.coordinator.rpartition(':')[0]}:{metrics_port + node_id}"
+    return join_address(split_address(layout.coordinator)[0], metrics_port + node_id)
 
 
 READY_TIMEOUT_S = 60.0

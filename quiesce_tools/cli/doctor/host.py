@@ -21,7 +21,7 @@ from itertools import chain
 from pathlib import Path
 from statistics import median
 
-from quiesce.addresses import is_loopback, to_client_address, to_internal_address
+from quiesce.addresses import is_loopback, split_address, to_client_address, to_internal_address
 from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
@@ -172,9 +172,9 @@ def check_connections(daemon: HostedDaemon) -> Iterator[Problem]:
 
 
 def _try_connect(address: str) -> OSError | None:
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     try:
-        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
+        socket.create_connection((host, port), _CONNECT_TIMEOUT_S).close()
     except OSError as error:
         return error
     return None

@@ -55,7 +55,7 @@ class World:
         self.released: set[int] = set()
         self.release_by_owner = False
         self.renewed: dict[int, int] = {}
-        # Coordinators one after another; tickets are those of one of them.
+        # Coordinators one after another; effect ids are those of one of them.
         self.generation = 0
         self.asked: dict[tuple[int, int], e.BackupEffect] = {}
         self.aborted: set[tuple[int, int]] = set()
@@ -125,11 +125,11 @@ class World:
     def carry_out(self, wanted: list[e.BackupEffect], because: h.JobInput | None) -> None:
         for effect in wanted:
             if isinstance(effect, e.Abort):
-                self.aborted.add((self.generation, effect.request_id))
+                self.aborted.add((self.generation, effect.effect_id))
                 continue
             by = self.generation, self.job.fence if effect.epoch == self.job.epoch else 0
-            assert (self.generation, effect.request_id) not in self.asked, "a ticket is used once"
-            self.asked[self.generation, effect.request_id] = effect
+            assert (self.generation, effect.effect_id) not in self.asked, "an effect id is used once"
+            self.asked[self.generation, effect.effect_id] = effect
             self.check(effect, because)
             self.later(self.delay(), lambda effect=effect, by=by: self.arrive(effect, *by))  # type: ignore[misc]
 
@@ -144,7 +144,7 @@ class World:
             self.release_by_owner |= effect.epoch == 0
         if isinstance(effect, e.Publish):
             assert isinstance(because, h.LeaseRenewed), "published without a renewal just before"
-            assert self.renewed.get(because.request_id) == effect.epoch, "published under another epoch"
+            assert self.renewed.get(because.effect_id) == effect.epoch, "published under another epoch"
             assert effect.draft == self.job.snapshot_id.encode()
             # It is recorded first: who takes over knows that it may have happened.
             self.recorded = self.job
@@ -156,7 +156,7 @@ class World:
 
     def arrive(self, effect: e.BackupEffect, generation: int, fence: int) -> None:
         """The effect reaches the world, unless it was aborted in time; its answer travels back, if there is anyone."""
-        if (generation, effect.request_id) in self.aborted and self.random.random() < 0.7:
+        if (generation, effect.effect_id) in self.aborted and self.random.random() < 0.7:
             return
         refuse = self.random.random() < self.trouble / 2
         acted = self.answer(effect, generation, fence) if not refuse or self.random.random() < 0.5 else None
@@ -164,7 +164,7 @@ class World:
         if refuse:
             # Some failures say that nothing was published, and are believed.
             reasons = REASONS if acted is None or not isinstance(effect, e.Publish) else REASONS[:2]
-            answer = h.EffectFailed(effect.request_id, JobFailure.from_error(self.random.choice(reasons)))
+            answer = h.EffectFailed(effect.effect_id, JobFailure.from_error(self.random.choice(reasons)))
         if answer is None or self.random.random() < self.trouble / 8:
             return
         self.later(self.delay(), lambda: self.tell(answer, generation))
@@ -176,28 +176,28 @@ class World:
         return held is not None and held.epoch == epoch and (fence or epoch) == (self.fence or epoch)
 
     def answer(self, effect: e.BackupEffect, generation: int, fence: int) -> h.EffectResponse | None:  # noqa: C901
-        ticket = effect.request_id
-        lost = h.EffectFailed(ticket, JobFailure.from_error(errors.LeaseLost(epoch=effect.epoch)))
+        effect_id = effect.effect_id
+        lost = h.EffectFailed(effect_id, JobFailure.from_error(errors.LeaseLost(epoch=effect.epoch)))
         match effect:
             case e.FindLease(job_id=job_id):
                 held = self.held()
                 ours = held if held is not None and is_lease_of_job(held.owner, job_id) else None
-                fresh = f"fresh-{generation}-{ticket}"
+                fresh = f"fresh-{generation}-{effect_id}"
                 if ours is None:
-                    return h.LeaseFound(ticket, 0, 0, fresh)
-                return h.LeaseFound(ticket, ours.epoch, ours.node_id, fresh, ours.keep_serving)
+                    return h.LeaseFound(effect_id, 0, 0, fresh)
+                return h.LeaseFound(effect_id, ours.epoch, ours.node_id, fresh, ours.keep_serving)
             case e.TakeOver(owner=owner, ttl_ms=ttl_ms):
                 held = self.held()
                 if held is None or held.epoch != effect.epoch:
                     return lost
                 self.lease = replace(held, owner=owner, expires_ms=self.now + ttl_ms)
                 self.fence = next(self.epochs)
-                return h.LeaseTakenOver(ticket, self.fence)
+                return h.LeaseTakenOver(effect_id, self.fence)
             case e.Withdraw(snapshot_id=snapshot_id):
                 found = self.names.setdefault(snapshot_id, "withdrawn")
-                return h.PublicationSettled(ticket, found == "published", f"fresh-{generation}-{ticket}")
+                return h.PublicationSettled(effect_id, found == "published", f"fresh-{generation}-{effect_id}")
             case e.CheckRepository():
-                return h.RepositoryReady(ticket)
+                return h.RepositoryReady(effect_id)
             case e.SurveyCluster():
                 down = self.random.random() < self.trouble / 2
                 passing = down and self.random.random() < 0.5
@@ -212,20 +212,22 @@ class World:
                         for one in replicas
                     )
                     held = held if effect.epoch == 0 else None
-                return h.ClusterSurveyed(ticket, ClusterSurvey("c", self.leader, replicas, held), f"snapshot-{ticket}")
+                return h.ClusterSurveyed(
+                    effect_id, ClusterSurvey("c", self.leader, replicas, held), f"snapshot-{effect_id}"
+                )
             case e.TransferLeadership():
                 self.leader = self.random.choice([1, 2, 3])
-                return h.LeadershipTransferred(ticket, self.leader)
+                return h.LeadershipTransferred(effect_id, self.leader)
             case e.AcquireLease(node_id=node_id, owner=owner, reason=reason, ttl_ms=ttl_ms):
                 if (held := self.held()) is not None and not is_lease_of_job(held.owner, "job"):
-                    return h.EffectFailed(ticket, JobFailure.from_error(errors.LeaseInUse(owner="other")))
+                    return h.EffectFailed(effect_id, JobFailure.from_error(errors.LeaseInUse(owner="other")))
                 if held is not None and generation < self.generation:
                     return None
                 self.fence = 0
                 epoch, serving = next(self.epochs), effect.keep_serving
                 self.lease = CurrentLease(node_id, owner, reason, self.now + ttl_ms, epoch, keep_serving=serving)
                 self.granted.add(self.lease.epoch)
-                return h.LeaseAcquired(ticket, self.lease.epoch)
+                return h.LeaseAcquired(effect_id, self.lease.epoch)
             case e.RenewLease(ttl_ms=ttl_ms):
                 held = self.held()
                 if held is None or not self.holds(effect.epoch, fence):
@@ -233,8 +235,8 @@ class World:
                 assert generation == self.generation or not self.taken_over(), "one that was taken over from renews"
                 keep_serving = held.keep_serving or effect.keep_serving
                 self.lease = replace(held, expires_ms=self.now + ttl_ms, keep_serving=keep_serving)
-                self.renewed[ticket] = effect.epoch
-                return h.LeaseRenewed(ticket)
+                self.renewed[effect_id] = effect.epoch
+                return h.LeaseRenewed(effect_id)
             case e.MoveLease(node_id=node_id, ttl_ms=ttl_ms):
                 held = self.held()
                 if held is None or not self.holds(effect.epoch, fence):
@@ -242,7 +244,7 @@ class World:
                 assert generation == self.generation or not self.taken_over(), "one that was taken over from moves"
                 until, serving = self.now + ttl_ms, effect.keep_serving
                 self.lease = replace(held, node_id=node_id, expires_ms=until, keep_serving=serving)
-                return h.LeaseMoved(ticket, node_id)
+                return h.LeaseMoved(effect_id, node_id)
             case e.ReleaseLease(owner=owner):
                 held = self.held()
                 if held is not None and held.epoch == effect.epoch and not self.holds(effect.epoch, fence):
@@ -252,38 +254,40 @@ class World:
                         "one that was taken over from gives back"
                     )
                     self.lease = None
-                return h.LeaseReleased(ticket)
+                return h.LeaseReleased(effect_id)
             case e.AwaitDrained():
                 held = self.held()
-                return h.ReplicaDrained(ticket) if held is not None and not held.keep_serving else None
+                return h.ReplicaDrained(effect_id) if held is not None and not held.keep_serving else None
             case e.ProposeCheckpoint():
                 return (
-                    h.CheckpointProposed(ticket, SnapshotPosition(1, 2, 3)) if self.holds(effect.epoch, fence) else lost
+                    h.CheckpointProposed(effect_id, SnapshotPosition(1, 2, 3))
+                    if self.holds(effect.epoch, fence)
+                    else lost
                 )
             case e.AwaitCheckpoint():
-                return h.CheckpointReady(ticket)
+                return h.CheckpointReady(effect_id)
             case e.TakeSnapshot(snapshot_id=snapshot_id):
                 for _ in range(self.random.randrange(5)):
                     self.later(
-                        self.random.randrange(4_000), lambda: self.tell(h.SnapshotProgressed(ticket), generation)
+                        self.random.randrange(4_000), lambda: self.tell(h.SnapshotProgressed(effect_id), generation)
                     )
-                taken = h.SnapshotUploaded(ticket, snapshot_id.encode(), content_id="c")
+                taken = h.SnapshotUploaded(effect_id, snapshot_id.encode(), content_id="c")
                 read_ms = self.random.randrange(8_000)
                 if self.random.random() < 0.8:
-                    self.later(read_ms, lambda: self.tell(h.CheckpointRead(ticket), generation))
+                    self.later(read_ms, lambda: self.tell(h.CheckpointRead(effect_id), generation))
                 # The other replicas may take longer.
                 wait_ms = self.random.choice([0, 0, 2_000])
                 self.later(read_ms + wait_ms, lambda: self.tell(taken, generation))
-                return h.SnapshotProgressed(ticket)
+                return h.SnapshotProgressed(effect_id)
             case e.Publish(draft=draft):
                 held = self.held()
                 assert held is None or held.keep_serving or generation < self.generation, "drained while it publishes"
                 if self.names.setdefault(draft.decode(), "published") == "withdrawn":
                     return lost
                 assert list(self.names.values()).count("published") == 1, "published twice"
-                return h.SnapshotPublished(ticket)
+                return h.SnapshotPublished(effect_id)
             case e.AwaitServing():
-                return h.ReplicaServing(ticket)
+                return h.ReplicaServing(effect_id)
         raise AssertionError(effect)
 
     # --- what the job hears

@@ -195,41 +195,41 @@ def survey(*, down: tuple[int, ...] = (), leader: int = 1, out: int = 2) -> Clus
 
 def at_snapshot(request: BackupRequest) -> BackupJob:
     job, _ = begin_job(request, POLICY, ClockReading(0, 0))
-    job, _ = step_job(job, h.RepositoryReady(job.ticket), ClockReading(1, 1))
-    job, _ = step_job(job, h.ClusterSurveyed(job.ticket, survey(out=0), "snapshot"), ClockReading(1, 1))
-    job, _ = step_job(job, h.LeaseAcquired(job.ticket, 10), ClockReading(1, 1))
-    job, _ = step_job(job, h.ReplicaDrained(job.ticket), ClockReading(1, 1))
-    job, _ = step_job(job, h.CheckpointProposed(job.ticket, LOG_POSITION), ClockReading(1, 1))
-    job, _ = step_job(job, h.CheckpointReady(job.ticket), ClockReading(1, 1))
+    job, _ = step_job(job, h.RepositoryReady(job.effect_id), ClockReading(1, 1))
+    job, _ = step_job(job, h.ClusterSurveyed(job.effect_id, survey(out=0), "snapshot"), ClockReading(1, 1))
+    job, _ = step_job(job, h.LeaseAcquired(job.effect_id, 10), ClockReading(1, 1))
+    job, _ = step_job(job, h.ReplicaDrained(job.effect_id), ClockReading(1, 1))
+    job, _ = step_job(job, h.CheckpointProposed(job.effect_id, LOG_POSITION), ClockReading(1, 1))
+    job, _ = step_job(job, h.CheckpointReady(job.effect_id), ClockReading(1, 1))
     assert (job.step, job.node_id) == (BackupStep.SNAPSHOT, 2)
     return job
 
 
 def fail_step(job: BackupJob, failure: JobFailure = LOST, at: int = 2) -> tuple[BackupJob, list[e.BackupEffect]]:
-    return step_job(job, h.EffectFailed(job.ticket, failure), ClockReading(at, at))
+    return step_job(job, h.EffectFailed(job.effect_id, failure), ClockReading(at, at))
 
 
 def test_move_waits_for_failed_replica_and_renews_lease() -> None:
     job, wanted = fail_step(at_snapshot(BackupRequest("job", "r")))
     assert [type(one) for one in wanted] == [e.Abort, e.SurveyCluster]
     assert wanted[-1].epoch == 10
-    job, [look] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(100, 100))
+    job, [look] = step_job(job, h.ClusterSurveyed(job.effect_id, survey(down=(2,)), ""), ClockReading(100, 100))
     assert isinstance(look, e.SurveyCluster)
     assert look.pause_ms
     # The leader looks for itself, and may not have heard of it yet.
-    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(1_200, 1_200))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.effect_id, survey(), ""), ClockReading(1_200, 1_200))
     assert isinstance(move, e.MoveLease)
     assert (move.node_id, move.epoch, move.ttl_ms) == (3, 10, 30_000)
     job, wanted = fail_step(
         job, JobFailure.from_error(errors.ClusterDegraded(detail="node 2 does not answer")), at=1_300
     )
     assert isinstance(wanted[-1], e.SurveyCluster)
-    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(2_400, 2_400))
-    job, [drained] = step_job(job, h.LeaseMoved(job.ticket, 3), ClockReading(2_500, 2_500))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.effect_id, survey(), ""), ClockReading(2_400, 2_400))
+    job, [drained] = step_job(job, h.LeaseMoved(job.effect_id, 3), ClockReading(2_500, 2_500))
     assert isinstance(drained, e.AwaitDrained)
     assert drained.node_id == 3
-    job, [checkpoint] = step_job(job, h.ReplicaDrained(job.ticket), ClockReading(2_600, 2_600))
-    assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, 3, LOG_POSITION.index)
+    job, [checkpoint] = step_job(job, h.ReplicaDrained(job.effect_id), ClockReading(2_600, 2_600))
+    assert checkpoint == e.AwaitCheckpoint(job.effect_id, 10, 3, LOG_POSITION.index)
     assert (job.attempt, job.tried, job.log_position) == (2, {2}, LOG_POSITION)
 
 
@@ -243,19 +243,19 @@ def test_failed_move_releases_lease_and_starts_new_attempt(seen: ClusterSurvey |
     while job.step is BackupStep.MOVE:
         at += 1_000
         job, wanted = step_job(
-            job, h.ClusterSurveyed(job.ticket, seen, "") if seen else h.TimePassed(), ClockReading(at, at)
+            job, h.ClusterSurveyed(job.effect_id, seen, "") if seen else h.TimePassed(), ClockReading(at, at)
         )
         if job.step is BackupStep.MOVE:
             job, wanted = step_job(job, h.TimePassed(), ClockReading(at, at))
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
-    job, [look] = step_job(job, h.LeaseReleased(job.ticket), ClockReading(at, at))
+    job, [look] = step_job(job, h.LeaseReleased(job.effect_id), ClockReading(at, at))
     assert isinstance(look, e.SurveyCluster)
     assert (job.step, job.attempt, job.epoch, job.log_position) == (BackupStep.CHOOSE, 2, 0, None)
 
 
 def test_lease_expiry_during_move_does_not_end_backup() -> None:
     job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
-    job, _ = step_job(job, h.ClusterSurveyed(job.ticket, survey(), ""), ClockReading(3, 3))
+    job, _ = step_job(job, h.ClusterSurveyed(job.effect_id, survey(), ""), ClockReading(3, 3))
     job, wanted = fail_step(job, JobFailure.from_error(errors.LeaseLost(epoch=10)), at=4)
     assert any(isinstance(one, e.ReleaseLease) for one in wanted)
     job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
@@ -267,13 +267,13 @@ def test_lease_expiry_during_move_does_not_end_backup() -> None:
 
 def test_suspended_coordinator_checks_lease_owner_first() -> None:
     job = at_snapshot(BackupRequest("job", "r"))
-    waited_for = job.ticket
+    waited_for = job.effect_id
     job, wanted = step_job(job, h.TimePassed(), ClockReading(600_000, 600_000))
     assert (job.step, job.left_at, job.resumed, job.failure) == (BackupStep.RESUME, BackupStep.SNAPSHOT, 1, None)
     assert e.Abort(waited_for, 10) in wanted
     assert isinstance(wanted[-1], e.FindLease)
     # The lease has ended: the job starts again.
-    job, _ = step_job(job, h.LeaseFound(job.ticket, 0, 0, "fresh"), ClockReading(600_001, 600_001))
+    job, _ = step_job(job, h.LeaseFound(job.effect_id, 0, 0, "fresh"), ClockReading(600_001, 600_001))
     assert (job.step, job.attempt) == (BackupStep.CHOOSE, 2)
 
 
@@ -289,9 +289,9 @@ def test_lease_does_not_move_for_requested_node_or_without_log_position() -> Non
 def test_takeover_during_move_uses_current_lease_node(holder: int) -> None:
     left, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
     job, _ = resume_job(left, ClockReading(5_000, 5_000))
-    job, _ = step_job(job, h.LeaseFound(job.ticket, 10, holder, "fresh"), ClockReading(5_001, 5_001))
-    job, [checkpoint] = step_job(job, h.LeaseTakenOver(job.ticket, 77), ClockReading(5_002, 5_002))
-    assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, holder, LOG_POSITION.index)
+    job, _ = step_job(job, h.LeaseFound(job.effect_id, 10, holder, "fresh"), ClockReading(5_001, 5_001))
+    job, [checkpoint] = step_job(job, h.LeaseTakenOver(job.effect_id, 77), ClockReading(5_002, 5_002))
+    assert checkpoint == e.AwaitCheckpoint(job.effect_id, 10, holder, LOG_POSITION.index)
     # Where that is the one that failed, it moves now.
     if holder == 2:
         job, wanted = fail_step(job, at=5_003)
@@ -301,14 +301,14 @@ def test_takeover_during_move_uses_current_lease_node(holder: int) -> None:
 
 def test_serving_replica_continues_if_cluster_stays_degraded() -> None:
     job, _ = fail_step(at_snapshot(BackupRequest("job", "r")))
-    job, [look] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(2_000, 2_000))
+    job, [look] = step_job(job, h.ClusterSurveyed(job.effect_id, survey(down=(2,)), ""), ClockReading(2_000, 2_000))
     assert isinstance(look, e.SurveyCluster), "the replica that failed may be back soon"
-    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey(down=(2,)), ""), ClockReading(3_000, 3_000))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.effect_id, survey(down=(2,)), ""), ClockReading(3_000, 3_000))
     assert isinstance(move, e.MoveLease)
     assert (move.node_id, move.keep_serving) == (3, True)
-    job, [checkpoint] = step_job(job, h.LeaseMoved(job.ticket, 3), ClockReading(3_100, 3_100))
-    assert checkpoint == e.AwaitCheckpoint(job.ticket, 10, 3, LOG_POSITION.index)
-    assert (job.drains, "node 2 is away" in job.drain_why) == (False, True)
+    job, [checkpoint] = step_job(job, h.LeaseMoved(job.effect_id, 3), ClockReading(3_100, 3_100))
+    assert checkpoint == e.AwaitCheckpoint(job.effect_id, 10, 3, LOG_POSITION.index)
+    assert (job.drains, "node 2 is away" in job.drain_reason) == (False, True)
 
 
 def test_a_replica_is_not_kept_drained_for_a_backup_that_makes_no_progress() -> None:
@@ -317,8 +317,8 @@ def test_a_replica_is_not_kept_drained_for_a_backup_that_makes_no_progress() -> 
         job, [renewal] = step_job(job, h.TimePassed(), ClockReading(at + 1, at + 1))
         assert isinstance(renewal, e.RenewLease)
         assert not renewal.keep_serving
-        job, _ = step_job(job, h.LeaseRenewed(renewal.request_id), ClockReading(at + 2, at + 2))
-        job, _ = step_job(job, h.ImpactReported(job.ticket, ClientImpact()), ClockReading(at + 3, at + 3))
+        job, _ = step_job(job, h.LeaseRenewed(renewal.effect_id), ClockReading(at + 2, at + 2))
+        job, _ = step_job(job, h.ImpactReported(job.effect_id, ClientImpact()), ClockReading(at + 3, at + 3))
     assert compute_wake_ms(job) == 30_001
     job, [renewal] = step_job(job, h.TimePassed(), ClockReading(30_001, 30_001))
     assert isinstance(renewal, e.RenewLease)

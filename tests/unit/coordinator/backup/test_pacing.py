@@ -296,7 +296,7 @@ async def test_unreachable_node_is_ignored_later_and_slow_node_lowers_rate(
 
 def test_impact_report_is_not_progress_and_survives_job_failure() -> None:
     job, _ = begin_job(BackupRequest("job", "r"), replace(POLICY, latency_budget_ms=50), ClockReading(0, 0))
-    job = replace(job, step=BackupStep.SNAPSHOT, ticket=5, deadline=1_000, lease_requested=True)
+    job = replace(job, step=BackupStep.SNAPSHOT, effect_id=5, deadline=1_000, lease_requested=True)
     clients = ClientImpact(50, None, ClientLatency(3, CallLatency(5, 1, 2), CallLatency()), over_budget_ms=1_000)
     paced, wanted = step_job(job, h.ImpactReported(5, clients), ClockReading(900, 900))
     assert (paced.deadline, paced.clients, wanted) == (1_000, clients, [])

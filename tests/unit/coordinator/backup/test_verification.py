@@ -149,7 +149,7 @@ def test_a_diverged_node_has_no_vote_and_stays_named_until_it_agrees() -> None:
 
 
 def make_upload_response(job: BackupJob, content: str, *said: ReplicaContentId) -> h.SnapshotUploaded:
-    return h.SnapshotUploaded(job.ticket, b"draft", "all of it", content, said)
+    return h.SnapshotUploaded(job.effect_id, b"draft", "all of it", content, said)
 
 
 def at_snapshot(request: BackupRequest) -> tuple[BackupJob, list[e.BackupEffect]]:
@@ -160,11 +160,11 @@ def at_snapshot(request: BackupRequest) -> tuple[BackupJob, list[e.BackupEffect]
 def move_lease(job: BackupJob) -> tuple[BackupJob, e.BackupEffect]:
     """Bring a job that has failed on node 2 to its snapshot of node 3."""
     survey = ClusterSurvey("c", 1, tuple(ReplicaStatus(n, healthy=True, serving=n != 2) for n in (1, 2, 3)))
-    job, [move] = step_job(job, h.ClusterSurveyed(job.ticket, survey, "unused"), ClockReading(3, 3))
+    job, [move] = step_job(job, h.ClusterSurveyed(job.effect_id, survey, "unused"), ClockReading(3, 3))
     assert isinstance(move, e.MoveLease)
-    for answer in (h.LeaseMoved(job.ticket, move.node_id), h.ReplicaDrained, h.CheckpointReady):
+    for answer in (h.LeaseMoved(job.effect_id, move.node_id), h.ReplicaDrained, h.CheckpointReady):
         job, [effect] = step_job(
-            job, answer if isinstance(answer, h.LeaseMoved) else answer(job.ticket), ClockReading(3, 3)
+            job, answer if isinstance(answer, h.LeaseMoved) else answer(job.effect_id), ClockReading(3, 3)
         )
     return job, effect
 
@@ -174,13 +174,13 @@ def continue_job(job: BackupJob, last_node: int) -> tuple[BackupJob, list[e.Back
     survey = ClusterSurvey("c", 1, tuple(ReplicaStatus(n, healthy=True, serving=True) for n in (1, 2, 3)))
     wanted: list[e.BackupEffect] = []
     if job.step is BackupStep.CHECK:
-        job, _ = step_job(job, h.RepositoryReady(job.ticket), ClockReading(1, 1))
+        job, _ = step_job(job, h.RepositoryReady(job.effect_id), ClockReading(1, 1))
     answers = (
-        lambda: h.ClusterSurveyed(job.ticket, survey, "snapshot"),
-        lambda: h.LeaseAcquired(job.ticket, 10 + last_node),
-        lambda: h.ReplicaDrained(job.ticket),
-        lambda: h.CheckpointProposed(job.ticket, SnapshotPosition(1, 2, 3)),
-        lambda: h.CheckpointReady(job.ticket),
+        lambda: h.ClusterSurveyed(job.effect_id, survey, "snapshot"),
+        lambda: h.LeaseAcquired(job.effect_id, 10 + last_node),
+        lambda: h.ReplicaDrained(job.effect_id),
+        lambda: h.CheckpointProposed(job.effect_id, SnapshotPosition(1, 2, 3)),
+        lambda: h.CheckpointReady(job.effect_id),
     )
     for answer in answers:
         job, wanted = step_job(job, answer(), ClockReading(1, 1))
@@ -205,11 +205,11 @@ def test_a_refused_replica_is_named_and_another_takes_over() -> None:
         job, make_upload_response(job, A, ReplicaContentId(1, A), ReplicaContentId(2, B)), ClockReading(4, 4)
     )
     assert job.step is BackupStep.FENCE
-    job, wanted = step_job(job, h.LeaseRenewed(job.ticket), ClockReading(5, 5))
+    job, wanted = step_job(job, h.LeaseRenewed(job.effect_id), ClockReading(5, 5))
     [publish] = [one for one in wanted if isinstance(one, e.Publish)]
     assert publish.replica_content_ids == ((1, A), (2, B), (3, A))
     for answer in (h.SnapshotPublished, h.LeaseReleased, h.ReplicaServing):
-        job, _ = step_job(job, answer(job.ticket), ClockReading(6, 6))
+        job, _ = step_job(job, answer(job.effect_id), ClockReading(6, 6))
     assert (job.state, job.diverged, job.agreeing) == ("succeeded", {2}, (1, 3))
     assert JOBS.decode(JOBS.encode(job)) == job
     assert list(job_to_message(job).diverged_nodes) == [2]
@@ -232,7 +232,7 @@ def test_a_backup_does_not_move_to_a_node_without_the_checkpoint() -> None:
         for node in (1, 2, 3, 4)
     )
     job, [move] = step_job(
-        job, h.ClusterSurveyed(job.ticket, ClusterSurvey("c", 1, replicas), "unused"), ClockReading(3, 3)
+        job, h.ClusterSurveyed(job.effect_id, ClusterSurvey("c", 1, replicas), "unused"), ClockReading(3, 3)
     )
     assert isinstance(move, e.MoveLease)
     assert move.node_id == 4
@@ -244,7 +244,7 @@ def test_requested_diverged_replica_fails_backup() -> None:
         job, make_upload_response(job, B, ReplicaContentId(1, A), ReplicaContentId(3, A)), ClockReading(2, 2)
     )
     for answer in (h.LeaseReleased, h.ReplicaServing):
-        job, _ = step_job(job, answer(job.ticket), ClockReading(3, 3))
+        job, _ = step_job(job, answer(job.effect_id), ClockReading(3, 3))
     assert job.state == "failed"
     assert isinstance(job.build_error(), ReplicaDiverged)
     assert job.diverged == {2}

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from nodes.service.records import RecordsService
-from nodes.service.requests import Context
 from nodes.store import StoreView
 from nodes.store.schema import DatabaseSchema
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
@@ -30,6 +29,7 @@ from quiesce.v1.record_pb2 import (
     RecordId,
     WriteRequest,
 )
+from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode
 from tests.unit.nodes.state.entries import (
@@ -74,7 +74,10 @@ class StubRecordsService(RecordsService):
             raise
         return GetResponse(index=7)
 
-    def admit_write(self, context: Context) -> None:
+    def check_cluster_id(self, context: Context) -> None:
+        pass
+
+    def check_accepts_writes(self) -> None:
         raise NotLeader(node_id=1, leader_address="b:2")
 
     def find_schema(self, database: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.restore_mode import RestoringService, parse_restore_identity
 from nodes.service.databases import strip_definition_if_too_large
-from nodes.service.records import MESSAGE_BYTES, MESSAGE_RECORDS, generate_scan_responses, stream_messages
+from nodes.service.records import SCAN_RESPONSE_BYTES, SCAN_RESPONSE_RECORDS, generate_scan_responses, stream_messages
 from nodes.service.requests import (
     CLUSTER_ID_KEY,
     MAX_WAIT_S,
@@ -208,11 +208,11 @@ def list_rids(messages):
 
 
 def test_scan_is_split_into_messages_by_count_and_bytes():
-    messages = scan({3: [10] * (2 * MESSAGE_RECORDS + 500)})
-    assert [len(message.records) for message in messages] == [MESSAGE_RECORDS, MESSAGE_RECORDS, 500]
+    messages = scan({3: [10] * (2 * SCAN_RESPONSE_RECORDS + 500)})
+    assert [len(message.records) for message in messages] == [SCAN_RESPONSE_RECORDS, SCAN_RESPONSE_RECORDS, 500]
     assert [message.HasField("database") for message in messages] == [True, False, False]
     assert {message.index for message in messages} == {42}
-    messages = scan({3: [MESSAGE_BYTES // 2] * 5})
+    messages = scan({3: [SCAN_RESPONSE_BYTES // 2] * 5})
     assert [len(message.records) for message in messages] == [2, 2, 1]
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from nodes.state import sessions
+from nodes.state.sessions import encode_session_label
 from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.v1 import record_pb2
@@ -268,3 +269,8 @@ def test_a_sequence_is_needed(replica: Replica) -> None:
     assert replica.write(create("Person"), session_id=session).failure.reason == "INVALID_REQUEST"
     assert replica.write(create("Person"), session_id=12345, sequence=1).failure.reason == "SESSION_EXPIRED"
     assert dump_store(replica.state.store) == before
+
+
+@pytest.mark.parametrize(("owner", "label"), [("ada", "ada\nbob app"), ("", "bob app")])
+def test_client_name_cannot_pass_for_owner(owner: str, label: str) -> None:
+    assert encode_session_label(owner=owner, client="bob\napp") == label

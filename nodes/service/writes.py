@@ -1,0 +1,54 @@
+"""Checks and proposes the writes of clients, for calls of `Write` and of `Combine` alike."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Executor
+
+from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
+from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
+from nodes.store.schema import DatabaseSchema
+from quiesce.v1.record_pb2 import WriteRequest, WriteResponse
+from quiesce_core.server.calls import Context
+
+
+class WriteHandler:
+    """The checks that every write must pass before it gets into the log."""
+
+    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, threads: Executor) -> None:
+        self._calls = calls
+        self._reads = reads
+        self._proposals = proposals
+        self._threads = threads
+
+    def admit_call(self, context: Context) -> None:
+        """Check a call with writes. This does not need its message, which may be large.
+
+        Raises:
+            WrongCluster, NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
+        """
+        self._calls.check_cluster_id(context)
+        self._proposals.check_accepts_writes()
+
+    def validate_and_encode(self, request: WriteRequest) -> bytes:
+        """Check the session and the operations of a write, but not its index keys. Return its bytes for the log."""
+        self._reads.check_session_owner(request)
+        return validate_and_encode_write(request)
+
+    def find_schema_for_key_check(self, request: WriteRequest) -> DatabaseSchema | None:
+        """Return the schema if the index keys of a write may exceed their limit. Such a write needs `execute`."""
+        schema = self._reads.find_schema(request.database)
+        needs_check = schema is not None and schema.message.indexes and may_exceed_index_key_limit(schema, request)
+        return schema if needs_check else None
+
+    async def execute(self, request: WriteRequest, context: Context) -> WriteResponse:
+        """Check one write of an admitted call, propose it, and return its result."""
+        encoded = self.validate_and_encode(request)
+        timeout_s = get_remaining_timeout_s(context)
+        if (schema := self.find_schema_for_key_check(request)) is not None:
+            # This may decode all documents.
+            await asyncio.wrap_future(self._threads.submit(check_index_key_bytes, schema, request))
+        (outcome,) = await self._proposals.propose_writes(
+            [encoded], needs_space=bool(request.operations), timeout_s=timeout_s
+        )
+        return raise_on_failure(outcome).write
