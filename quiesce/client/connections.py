@@ -15,6 +15,7 @@ from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.tls import TrustedAuthorities
 from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
@@ -154,6 +155,8 @@ class ConnectionPool(Generic[Stub]):
         self._closed = True
         self._by_address = {}
         await asyncio.gather(*(channel.close() for channel in self._channels))
+        if self._channels:
+            await wait_for_pending_results()
 
 
 # The beginning of gRPC's message if it could not connect, so that the request was never sent. gRPC has no status code

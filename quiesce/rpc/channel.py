@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from pathlib import Path
 
 import grpc.aio
@@ -9,6 +11,8 @@ import grpc.aio
 from quiesce.limits import CHANNEL_OPTIONS
 from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials
 from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities
+
+_FLUSH_TIMEOUT_S = 1.0
 
 
 def open_channel(
@@ -35,3 +39,15 @@ def open_channel(
     authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))
     options.append(("grpc.ssl_target_name_override", DNS_NAME))
     return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(authorities.load_certificates()), options)
+
+
+async def wait_for_pending_results() -> None:
+    """Wait until gRPC has delivered the results that are in its queue, such as those of calls that were just cancelled.
+
+    All event loops of a process share that queue. If a loop ends before its results are delivered, another loop finds
+    them, and logs "Event loop is closed". gRPC has no way to wait for a cancelled call. So this sends one more result
+    through the queue: the state of a channel that never connects.
+    """
+    async with grpc.aio.insecure_channel("127.0.0.1:1") as idle_channel:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(idle_channel.wait_for_state_change(grpc.ChannelConnectivity.READY), _FLUSH_TIMEOUT_S)

@@ -43,7 +43,7 @@ from quiesce.errors import (
 from quiesce.records import RID, create
 from quiesce.v1 import backup_pb2, backup_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
 from quiesce_core.server.server import RpcServer
-from tests.unit.quiesce.client.fake_node import FakeCluster, drop_response, hang, refuse
+from tests.unit.quiesce.client.fake_node import FakeCluster, NodeService, drop_response, hang, refuse
 from tests.waiting import until
 
 WRITE = [create({"a": 1}, class_name="P")]
@@ -320,6 +320,28 @@ async def test_closing_scan_cancels_its_call(cluster: FakeCluster, client: Async
     assert not cancelled.is_set()
     await records.aclose()
     await until(cancelled.is_set)
+
+
+async def test_closed_client_leaves_no_result_for_its_closed_loop(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Closing cancels WatchDrain. The loop of this test would find its result, in about one of five rounds."""
+
+    async def wait_for_drain(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(NodeService, "WatchDrain", wait_for_drain)
+    cluster = FakeCluster()
+    await cluster.start()
+
+    async def read_once() -> None:
+        async with AsyncClient(cluster.addresses) as client:
+            await client.get("d", [])
+
+    for _ in range(30):
+        await asyncio.to_thread(asyncio.run, read_once())
+    await cluster.stop()
+    assert "Event loop is closed" not in caplog.text
 
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
