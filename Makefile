@@ -24,7 +24,7 @@ say = @printf '\n==> %s\n' '$(1)'
 
 .PHONY: help
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-8s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: demo
 demo: $(BUILT) ## Start a cluster, load it, back it up under load, restore it, compare
@@ -38,6 +38,22 @@ test: tools ## Run the unit tests, then the scenario tests with real processes
 	$(call say,scenario tests: real processes$(,) real disks$(,) some minutes)
 	@$(BIN)/python -m pytest tests/scenarios -m "not guide and not long" -n 4 --dist loadgroup --no-loadscope-reorder --durations=10 --junitxml=$(REPORTS)/scenarios.xml
 	@$(BIN)/python -m tests.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
+
+# Pure code: these tests start no cluster, and need no other program.
+QUICK_TESTS := quiesce nodes/state nodes/store quiesce_core/base quiesce_core/schema quiesce_core/snapshot \
+	coordinator/backup coordinator/retention coordinator/schedule
+.PHONY: unit
+unit: $(BUILT) ## Run a quick selection of the unit tests, in about a minute
+	@$(BIN)/python -m pytest $(addprefix tests/unit/,$(QUICK_TESTS)) -m "not long" -n 2 --dist loadgroup
+
+COVERAGE_TESTS ?= tests/unit tests/scenarios
+.PHONY: coverage
+coverage: tools ## Measure which lines and branches the tests run, also in daemons; writes build/coverage/html
+	@$(BIN)/coverage erase
+	@$(BIN)/coverage run -m pytest $(COVERAGE_TESTS) -m "not guide and not long" -n 2 --dist loadgroup
+	@$(BIN)/coverage combine --quiet
+	@$(BIN)/coverage html --quiet
+	@$(BIN)/coverage report
 
 .PHONY: tools
 tools: $(BUILT) ## Install the programs that tests need, such as MinIO and Helm, in build/tools
@@ -91,7 +107,7 @@ interop-table: $(BUILT) ## The same for every file, and write docs/interop.md an
 	@WRITE_TABLE=1 $(BIN)/python -m pytest tests/interop/test_http.py
 
 .PHONY: lint
-lint: $(BUILT) ## Check style, types, generated files, structure and the Rust part
+lint: lint-proto lint-page lint-workflows ## Check style, types, generated files, structure, protocol, page, workflows and Rust
 	$(call say,ruff)
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
@@ -100,14 +116,39 @@ lint: $(BUILT) ## Check style, types, generated files, structure and the Rust pa
 	$(call say,generated files: quiesce/v1$(,) errors$(,) rights and limits in docs)
 	@$(BIN)/python scripts/generate_proto.py --check
 	@$(BIN)/python scripts/generate_docs.py --check
-	$(call say,proto)
-	@cd proto && ../$(BIN)/buf lint
 	$(call say,structure: layers$(,) cycles and names)
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/python scripts/check_structure.py
 	$(call say,Rust: format and clippy)
 	@cargo fmt $(CARGO_MANIFEST) --check
 	@cargo clippy --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
+
+.PHONY: lint-proto lint-page lint-workflows lint-tools
+lint-proto: $(BUILT)
+	$(call say,proto: style$(,) and compatibility with the last recorded version)
+	@$(BIN)/buf lint proto
+	@$(BIN)/buf breaking proto --against tests/upgrade/protocol.binpb
+
+lint-page: lint-tools
+	$(call say,JavaScript of the status page)
+	@PATH="$(BIN):$$PATH" biome lint --error-on-warnings quiesce_tools/web/page
+
+lint-workflows: lint-tools
+	$(call say,workflows and hooks)
+	@PATH="$(BIN):$$PATH" actionlint
+	@$(BIN)/pre-commit validate-config .pre-commit-config.yaml
+
+lint-tools: $(BUILT)
+	@$(BIN)/python scripts/install_tools.py lint
+
+.PHONY: hooks
+hooks: $(BUILT) ## Run the quick linters before each commit
+	@$(BIN)/pre-commit install
+
+.PHONY: docs
+docs: $(BUILT) ## Build the documentation site in build/site; any warning is an error
+	$(call say,documentation site)
+	@$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env --doctree-dir build/doctrees docs build/site
 
 .PHONY: proto
 proto: $(BUILT) ## Generate quiesce/v1, docs/errors.md, docs/rights.md and the values in docs/limits.md

@@ -61,7 +61,7 @@ def main(address: str, user: str, password: str, database: str, statement: str) 
         take(page, "cost", "cost", "canvas", 600)
         take(page, "snapshots", "snapshots", "tbody tr", 400)
         take(page, "data", f"data/{quote(database)}", "tbody tr", 400)
-        take(page, "query", f"query/{quote(database)}/graph/{quote(statement)}", ".drawing canvas", 700)
+        take(page, "query", f"query/{quote(database)}/graph/{quote(statement)}", ".viewport canvas", 700)
         browser.close()
 
 

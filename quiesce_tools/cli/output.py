@@ -148,7 +148,7 @@ class Output:
         ]
         lines = [[names[index].upper() for index in visible_indexes]]
         lines += [[_format_cell(row[index]) for index in visible_indexes] for row in rows]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        widths = [max(map(measure_width, column)) for column in zip(*lines, strict=True)]
         # An id or a name that is cut is useless, so only the last column is cut.
         last_column_width = None
         if self.output_format == "text" and self._out.isatty():
@@ -156,13 +156,9 @@ class Output:
                 shutil.get_terminal_size().columns - sum(widths[:-1]) - 2 * len(widths[:-1]), _MIN_CELL_WIDTH
             )
         for *cells, last_cell in lines:
-            cells.append(
-                last_cell
-                if last_column_width is None or len(last_cell) <= last_column_width
-                else last_cell[: last_column_width - 1] + "…"
-            )
+            cells.append(last_cell if last_column_width is None else truncate_cell(last_cell, last_column_width, "…"))
             aligned = (
-                cell.rjust(width) if columns[index].startswith(">") else cell.ljust(width)
+                pad_cell(cell, width, align_right=columns[index].startswith(">"))
                 for cell, width, index in zip(cells, widths, visible_indexes, strict=True)
             )
             click.echo("  ".join(aligned).rstrip(), file=self._out)
@@ -307,6 +303,31 @@ def _can_prompt_password() -> bool:
     except OSError:
         return bool(sys.stdin and sys.stdin.isatty())
     return True
+
+
+def measure_width(text: str) -> int:
+    """Return how many columns of a terminal a text takes: two for a CJK character, none for a combining accent."""
+    if text.isascii():
+        return len(text)
+    # Late, because most commands print ASCII only, and should start quickly.
+    from rich.cells import cell_len
+
+    return cell_len(text)
+
+
+def pad_cell(text: str, width: int, *, align_right: bool) -> str:
+    """Return a text with the spaces that make it `width` columns wide."""
+    padding = " " * (width - measure_width(text))
+    return padding + text if align_right else text + padding
+
+
+def truncate_cell(text: str, width: int, ellipsis: str) -> str:
+    """Return a text of at most `width` columns. If it had to be cut, it ends with `ellipsis`."""
+    if measure_width(text) <= width:
+        return text
+    from rich.cells import set_cell_size
+
+    return set_cell_size(text, width - len(ellipsis)) + ellipsis
 
 
 def _format_cell(value: object) -> str:

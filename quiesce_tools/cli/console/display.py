@@ -22,6 +22,7 @@ from quiesce.sql.values import is_collection, list_items, to_text
 from quiesce.text import escape_to_single_line
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, IndexField
 from quiesce_tools.cli.formatting import format_index_status
+from quiesce_tools.cli.output import measure_width, pad_cell, truncate_cell
 
 # Longer collections are shown as their size.
 _MAX_LISTED_ITEMS = 10
@@ -104,17 +105,13 @@ def format_table(
     right_aligned = [name.startswith(">") for name in columns]
     names = [name.lstrip(">") for name in columns]
     lines = [[escape_to_single_line(text) for text in row] for row in (*rows, *([footer] if footer else []))]
-    widths = [
-        max([_MIN_COLUMN_WIDTH, len(name), *(len(line[index]) for line in lines)]) for index, name in enumerate(names)
-    ]
+    widths = [max(_MIN_COLUMN_WIDTH, *map(measure_width, column)) for column in zip(names, *lines, strict=True)]
     _shrink_columns(widths, width - len(names) - 1)
     rule = "+" + "+".join("-" * column_width for column_width in widths) + "+"
 
     def format_line(cells: Sequence[str], alignments: Sequence[bool]) -> str:
         padded_cells = (
-            _truncate_text(text, column_width).rjust(column_width)
-            if align_right
-            else _truncate_text(text, column_width).ljust(column_width)
+            pad_cell(truncate_cell(text, column_width, "..."), column_width, align_right=align_right)
             for text, column_width, align_right in zip(cells, widths, alignments, strict=True)
         )
         return "|" + "|".join(padded_cells) + "|"
@@ -153,10 +150,6 @@ def _shrink_columns(widths: list[int], max_total_width: int) -> None:
         if widths[widest] <= _MIN_COLUMN_WIDTH:
             return
         widths[widest] -= max(1, min((widths[widest] - _MIN_COLUMN_WIDTH) // 10, sum(widths) - max_total_width))
-
-
-def _truncate_text(text: str, width: int) -> str:
-    return text if len(text) <= width else text[: width - 3] + "..."
 
 
 def describe_databases(databases: list[Database]) -> tuple[str, dict[str, Any]]:

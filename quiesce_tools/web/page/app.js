@@ -1,106 +1,109 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { Mark, ask, useData } from "./parts.js";
+import { StatusIcon, fetchJson, usePolling } from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
-import { DataView, QueryView } from "./data.js";
+import { DatabaseView, QueryView } from "./data.js";
 import { NodesView } from "./nodes.js";
 
-const zone = Intl.DateTimeFormat().resolvedOptions().timeZone ?? "UTC";
+const timeZone = Intl.DateTimeFormat().resolvedOptions().timeZone ?? "UTC";
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
   nodes: { title: "Nodes", view: NodesView },
   cost: { title: "Backup cost", view: CostView },
   snapshots: { title: "Snapshots", view: SnapshotsView },
-  data: { title: "Data", view: DataView },
+  data: { title: "Data", view: DatabaseView },
   query: { title: "Query", view: QueryView },
 };
 
 /** The view and its arguments, from the address after `#/`. */
-function usePlace() {
-  const read = () => {
+function useRoute() {
+  const parseRoute = () => {
     try {
       return location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
     } catch {
       return [];
     }
   };
-  const [place, setPlace] = useState(read);
+  const [route, setRoute] = useState(parseRoute);
   useEffect(() => {
-    const change = () => setPlace(read());
-    addEventListener("hashchange", change);
-    return () => removeEventListener("hashchange", change);
+    const updateRoute = () => setRoute(parseRoute());
+    addEventListener("hashchange", updateRoute);
+    return () => removeEventListener("hashchange", updateRoute);
   }, []);
-  return place;
+  return route;
 }
 
-function LogIn({ done }) {
+function LoginForm({ onLogIn }) {
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
-  async function send(event) {
+  async function submitForm(event) {
     event.preventDefault();
     setBusy(true);
     const { user, password } = Object.fromEntries(new FormData(event.target));
     try {
-      await ask("session", { user, password });
-      done();
-    } catch (problem) {
-      setError(problem.message);
+      await fetchJson("session", { user, password });
+      onLogIn();
+    } catch (requestError) {
+      setError(requestError.message);
       setBusy(false);
     }
   }
-  return html`<main class="log-in"><form onSubmit=${send}>
+  return html`<main class="log-in"><form onSubmit=${submitForm}>
     <h1>Quiesce</h1>
     <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
     <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
     ${error && html`<p role="alert">${error}</p>`}
-    <button disabled=${busy}>Log in</button>
+    <button type="submit" disabled=${busy}>Log in</button>
   </form></main>`;
 }
 
-function Frame({ session, end }) {
-  const [name, ...rest] = usePlace();
-  const chosen = VIEWS[name] ? name : "restore";
-  const nodes = useData("nodes", 2);
-  const backups = useData(`backups?zone=${encodeURIComponent(zone)}`, 15);
-  const ended = [nodes, backups].some((state) => state.error?.status === 401);
-  useEffect(() => { if (ended) end(); }, [ended]);
-  useEffect(() => { document.title = `${VIEWS[chosen].title} – Quiesce`; }, [chosen]);
-  const levels = { restore: backups, nodes };
-  const runs = backups.data?.jobs[0]?.state === "running";
-  const urgent = Object.entries(levels).filter(([, state]) => state.error || state.data?.answer.level === "bad");
-  const level = (state) => (state?.error ? "bad" : state?.data?.answer.level);
-  async function leave() {
-    await ask("session", undefined, "DELETE").catch(() => null);
-    end();
+function Layout({ session, onLogOut }) {
+  const [viewName, ...routeArguments] = useRoute();
+  const activeView = VIEWS[viewName] ? viewName : "restore";
+  const nodes = usePolling("nodes", 2);
+  const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);
+  const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
+  useEffect(() => { if (sessionExpired) onLogOut(); }, [sessionExpired]);
+  useEffect(() => { document.title = `${VIEWS[activeView].title} – Quiesce`; }, [activeView]);
+  const resourcesByView = { restore: backups, nodes };
+  const backupRunning = backups.data?.jobs[0]?.state === "running";
+  const getLevel = (resource) => (resource?.error ? "bad" : resource?.data?.answer.level);
+  const urgentViews = Object.keys(resourcesByView).filter((key) => getLevel(resourcesByView[key]) === "bad");
+  async function logOut() {
+    await fetchJson("session", undefined, "DELETE").catch(() => null);
+    onLogOut();
   }
   return html`
     <nav aria-label="Views">
       <p class="brand"><img src="status/icon.svg" alt="" width="22" height="22" />Quiesce</p>
       <ul>${Object.entries(VIEWS).map(([key, { title }]) => html`<li>
-        <a href=${`#/${key}`} aria-current=${key === chosen ? "page" : null}>${title}
-          ${key === "cost" && runs && html`<${Mark} is="running" /><span class="unseen">a backup is running</span>`}
-          ${level(levels[key]) && html`<${Mark} is=${level(levels[key])} />
-            <span class="unseen">${{ good: "", note: "" }[level(levels[key])] ?? "needs attention"}</span>`}</a></li>`)}
+        <a href=${`#/${key}`} aria-current=${key === activeView ? "page" : null}>${title}
+          ${key === "cost" && backupRunning &&
+            html`<${StatusIcon} status="running" /><span class="visually-hidden">a backup is running</span>`}
+          ${getLevel(resourcesByView[key]) && html`<${StatusIcon} status=${getLevel(resourcesByView[key])} />
+            <span class="visually-hidden">${{ good: "", note: "" }[getLevel(resourcesByView[key])]
+              ?? "needs attention"}</span>`}</a></li>`)}
       </ul>
       <div class="session">
         ${session.studio && html`<a href="studio/">OrientDB Studio</a>`}
-        ${session.user && html`<span>${session.user}</span><button type="button" onClick=${leave}>Log out</button>`}
+        ${session.user && html`<span>${session.user}</span><button type="button" onClick=${logOut}>Log out</button>`}
       </div>
     </nav>
-    <p class="unseen" role="status">${urgent.map(([key]) => `${VIEWS[key].title} needs attention now. `)}</p>
-    <main><${VIEWS[chosen].view} place=${rest} nodes=${nodes} backups=${backups} /></main>`;
+    <p class="visually-hidden" role="status">${urgentViews.map((key) =>
+      `${VIEWS[key].title} needs attention now. `)}</p>
+    <main><${VIEWS[activeView].view} route=${routeArguments} nodes=${nodes} backups=${backups} /></main>`;
 }
 
 function App() {
   const [session, setSession] = useState();
-  const find = () => ask("session").then(setSession, (error) => setSession({ error }));
-  useEffect(() => { find(); }, []);
+  const loadSession = () => fetchJson("session").then(setSession, (error) => setSession({ error }));
+  useEffect(() => { loadSession(); }, []);
   if (session === undefined) return null;
   if (session.error) return html`<main><p role="alert">${session.error.message}</p></main>`;
-  if (session.user === null) return html`<${LogIn} done=${find} />`;
-  return html`<${Frame} session=${session} end=${() => setSession({ ...session, user: null })} />`;
+  if (session.user === null) return html`<${LoginForm} onLogIn=${loadSession} />`;
+  return html`<${Layout} session=${session} onLogOut=${() => setSession({ ...session, user: null })} />`;
 }
 
 render(html`<${App} />`, document.body);

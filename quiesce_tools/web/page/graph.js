@@ -1,57 +1,62 @@
 // A graph of vertices and edges. It grows by the neighbours that the user asks for, up to a limit.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, number } from "./parts.js";
+import { fetchJson, formatNumber } from "./common.js";
 
-const VERTICES = 300;
-const NEIGHBOURS = 50;
+const MAX_VERTICES = 300;
+const MAX_NEIGHBOURS = 50;
 const COLOURS = ["#2f8797", "#b06a12", "#8461bd", "#4d8a45", "#bb4f7a", "#5079c2", "#92762c", "#6d7a84"];
 
-function label(vertex) {
+function getLabel(vertex) {
   const texts = Object.entries(vertex).filter(([name, value]) => name[0] !== "@" && typeof value === "string");
   const [, text] = texts.find(([name]) => /name|title|label/i.test(name)) ?? texts[0] ?? ["", vertex["@rid"]];
   return text.length > 24 ? `${text.slice(0, 23)}…` : text;
 }
 
 /** `out_Knows` leads to the edges of class Knows that begin at the vertex. */
-const edgeClass = (field) => field.replace(/^(out|in)_/, "") || "E";
-const direction = (field) => (field.startsWith("out_") ? "out" : "in");
+const getEdgeClass = (field) => field.replace(/^(out|in)_/, "") || "E";
+const getDirection = (field) => (field.startsWith("out_") ? "out" : "in");
 
-function Vertex({ vertex, shown, expand }) {
+function VertexDetails({ vertex, vertexCount, onExpand }) {
   const fields = Object.entries(vertex).filter(([name]) => name[0] !== "@");
   return html`<h3>${vertex["@class"]} ${vertex["@rid"]}</h3>
     <dl>${fields.slice(0, 30).map(([name, value]) => html`<dt>${name}</dt>
       <dd>${(typeof value === "string" ? value : JSON.stringify(value)).slice(0, 200)}</dd>`)}</dl>
-    ${Object.entries(vertex["@edges"]).map(([field, count]) => html`<button type="button" disabled=${shown >= VERTICES}
-      onClick=${() => expand(vertex, field)}>${direction(field) === "out" ? "→" : "←"} ${edgeClass(field)}:
-      ${" "}${count > NEIGHBOURS ? `show ${NEIGHBOURS} of ${number(count)}` : `show ${number(count)}`}</button>`)}`;
+    ${Object.entries(vertex["@edges"]).map(([field, count]) => html`<button type="button"
+      disabled=${vertexCount >= MAX_VERTICES}
+      onClick=${() => onExpand(vertex, field)}>${getDirection(field) === "out" ? "→" : "←"} ${getEdgeClass(field)}:
+      ${" "}${count > MAX_NEIGHBOURS ? `show ${MAX_NEIGHBOURS} of ${formatNumber(count)}` :
+        `show ${formatNumber(count)}`}</button>`)}`;
 }
 
 export function Graph({ database, statement, onDone }) {
-  const place = useRef();
-  const drawing = useRef();
+  const container = useRef();
+  const graphRef = useRef();
   const [vertices, setVertices] = useState(new Map());
-  const [chosen, setChosen] = useState("");
+  const [selectedRid, setSelectedRid] = useState("");
   const [note, setNote] = useState("");
-  const classes = [...new Set([...vertices.values()].map((one) => one["@class"]))].sort();
+  const classes = [...new Set([...vertices.values()].map((vertex) => vertex["@class"]))].sort();
 
-  async function load(command, known) {
-    const [{ default: cytoscape }, found] = await Promise.all([
+  async function loadGraph(command, knownVertices) {
+    const [{ default: cytoscape }, response] = await Promise.all([
       import("./vendor/cytoscape.js"),
-      ask(`graph/${encodeURIComponent(database)}`, { command }),
+      fetchJson(`graph/${encodeURIComponent(database)}`, { command }),
     ]);
-    if (!place.current) return;
-    const all = new Map(known);
-    for (const one of found.vertices) if (all.size < VERTICES || all.has(one["@rid"])) all.set(one["@rid"], one);
-    const hidden = found.hidden + found.vertices.filter((one) => !all.has(one["@rid"])).length;
-    setNote(hidden ? `${number(hidden)} more vertices are not shown: a graph has at most ${VERTICES}.`
-      : all.size ? "" : "The graph shows only records whose class extends V or E.");
-    setVertices(all);
-    const order = [...new Set([...all.values()].map((one) => one["@class"]))].sort();
-    const colours = getComputedStyle(document.documentElement);
-    const [ink, sheet] = ["--ink", "--sheet"].map((name) => colours.getPropertyValue(name));
-    drawing.current ??= cytoscape({
-      container: place.current,
+    if (!container.current) return;
+    const allVertices = new Map(knownVertices);
+    for (const vertex of response.vertices) {
+      if (allVertices.size < MAX_VERTICES || allVertices.has(vertex["@rid"])) allVertices.set(vertex["@rid"], vertex);
+    }
+    const hiddenCount = response.hidden + response.vertices.filter((vertex) => !allVertices.has(vertex["@rid"])).length;
+    setNote(hiddenCount
+      ? `${formatNumber(hiddenCount)} more vertices are not shown: a graph has at most ${MAX_VERTICES}.`
+      : allVertices.size ? "" : "The graph shows only records whose class extends V or E.");
+    setVertices(allVertices);
+    const classNames = [...new Set([...allVertices.values()].map((vertex) => vertex["@class"]))].sort();
+    const pageStyle = getComputedStyle(document.documentElement);
+    const [ink, sheet] = ["--ink", "--sheet"].map((name) => pageStyle.getPropertyValue(name));
+    graphRef.current ??= cytoscape({
+      container: container.current,
       maxZoom: 1.5,
       style: [
         { selector: "node", style: {
@@ -63,53 +68,57 @@ export function Graph({ database, statement, onDone }) {
           width: 1.5, "line-color": "#8b9aa4", "target-arrow-color": "#8b9aa4", "target-arrow-shape": "triangle",
           "curve-style": "bezier", "arrow-scale": 0.8 } },
       ],
-    }).on("select", "node", (event) => setChosen(event.target.id()));
-    const drawn = drawing.current;
-    const add = (data) => { if (drawn.getElementById(data.id).empty()) drawn.add({ data }); };
-    for (const one of all.values()) add({ id: one["@rid"], label: label(one), colour: order.indexOf(one["@class"]) });
-    drawn.nodes().forEach((node) => { node.data("colour", order.indexOf(all.get(node.id())["@class"])); });
-    for (const one of found.edges) {
-      if (all.has(one.out) && all.has(one.in)) add({ id: one["@rid"], source: one.out, target: one.in });
+    }).on("select", "node", (event) => setSelectedRid(event.target.id()));
+    const graph = graphRef.current;
+    const addElement = (data) => { if (graph.getElementById(data.id).empty()) graph.add({ data }); };
+    for (const vertex of allVertices.values()) {
+      addElement({ id: vertex["@rid"], label: getLabel(vertex), colour: classNames.indexOf(vertex["@class"]) });
     }
-    drawn.layout({ name: "cose", animate: false, padding: 30, randomize: known.size === 0 }).run();
-    return all.size;
+    graph.nodes().forEach((node) => { node.data("colour", classNames.indexOf(allVertices.get(node.id())["@class"])); });
+    for (const edge of response.edges) {
+      if (!allVertices.has(edge.out) || !allVertices.has(edge.in)) continue;
+      addElement({ id: edge["@rid"], source: edge.out, target: edge.in });
+    }
+    graph.layout({ name: "cose", animate: false, padding: 30, randomize: knownVertices.size === 0 }).run();
+    return allVertices.size;
   }
 
   useEffect(() => {
-    setChosen("");
-    load(statement, new Map()).then(
+    setSelectedRid("");
+    loadGraph(statement, new Map()).then(
       (count) => count !== undefined && onDone({ count }),
       (error) => onDone({ error }),
     );
     return () => {
-      drawing.current?.destroy();
-      drawing.current = undefined;
+      graphRef.current?.destroy();
+      graphRef.current = undefined;
     };
   }, [database, statement]);
 
-  function choose(id) {
-    drawing.current.nodes().unselect();
-    drawing.current.getElementById(id).select();
+  function selectVertex(id) {
+    graphRef.current.nodes().unselect();
+    graphRef.current.getElementById(id).select();
   }
-  function expand(vertex, field) {
-    const edges = `${direction(field)}E('${edgeClass(field).replace(/['\\]/g, "\\$&")}')`;
-    const command = `SELECT expand(${edges}) FROM ${vertex["@rid"]} LIMIT ${NEIGHBOURS}`;
-    load(command, vertices).catch((error) => setNote(error.message));
+  function expandEdges(vertex, field) {
+    const edges = `${getDirection(field)}E('${getEdgeClass(field).replace(/['\\]/g, "\\$&")}')`;
+    const command = `SELECT expand(${edges}) FROM ${vertex["@rid"]} LIMIT ${MAX_NEIGHBOURS}`;
+    loadGraph(command, vertices).catch((error) => setNote(error.message));
   }
 
-  const vertex = vertices.get(chosen);
+  const selectedVertex = vertices.get(selectedRid);
   return html`<div class="graph">
-    <div class="drawing" ref=${place} aria-hidden="true"></div>
+    <div class="viewport" ref=${container} aria-hidden="true"></div>
     <aside aria-label="Vertices">
       ${vertices.size > 0 && html`
-        <label>Vertex <select value=${chosen} onChange=${(event) => choose(event.target.value)}>
+        <label>Vertex <select value=${selectedRid} onChange=${(event) => selectVertex(event.target.value)}>
           <option value="">Choose one of ${vertices.size}</option>
-          ${[...vertices.values()].map((one) => html`<option value=${one["@rid"]}>${label(one)}</option>`)}
+          ${[...vertices.values()].map((vertex) => html`<option value=${vertex["@rid"]}>${getLabel(vertex)}</option>`)}
         </select></label>
-        <ul class="classes">${classes.map((name, place) => html`<li>
-          <span style=${{ background: COLOURS[place % COLOURS.length] }}></span>${name}</li>`)}</ul>`}
+        <ul class="classes">${classes.map((name, index) => html`<li>
+          <span style=${{ background: COLOURS[index % COLOURS.length] }}></span>${name}</li>`)}</ul>`}
       ${note && html`<p role="status">${note}</p>`}
-      ${vertex && html`<${Vertex} vertex=${vertex} shown=${vertices.size} expand=${expand} />`}
+      ${selectedVertex && html`
+        <${VertexDetails} vertex=${selectedVertex} vertexCount=${vertices.size} onExpand=${expandEdges} />`}
     </aside>
   </div>`;
 }

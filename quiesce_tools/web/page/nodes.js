@@ -1,37 +1,39 @@
 // Which node is out of service, and why?
 
 import { html } from "./vendor/preact.js";
-import { Answer, Head, Mark, Time, brief, number, size } from "./parts.js";
+import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize, summarizeError } from "./common.js";
 
-const CHANGES = 64;
-const mark = (node) => (node.error ? "bad" : node.serving === "serving" ? "good" : "note");
+const MAX_CHANGES = 64;
+const getNodeStatus = (node) => (node.error ? "bad" : node.serving === "serving" ? "good" : "note");
 
 export function NodesView({ nodes }) {
-  const found = nodes.data?.nodes ?? [];
-  const changes = found
+  const members = nodes.data?.nodes ?? [];
+  const changes = members
     .flatMap((node) => (node.history ?? []).map((change) => ({ ...change, node: node.id })))
-    .sort((one, other) => other.at_ms - one.at_ms)
-    .slice(0, CHANGES);
+    .sort((left, right) => right.at_ms - left.at_ms)
+    .slice(0, MAX_CHANGES);
   return html`
-    <${Answer} question="Which node is out of service, and why?" state=${nodes} />
-    ${found.length > 0 && html`
+    <${Headline} question="Which node is out of service, and why?" resource=${nodes} />
+    ${members.length > 0 && html`
       <div class="scroll"><table class="wide">
-        <${Head} names=${["Node", "State", "Role", ">Lag", ">Free disk", "Version"]} />
-        <tbody>${found.map((node) => html`<tr>
+        <${TableHead} names=${["Node", "State", "Role", ">Lag", ">Free disk", "Version"]} />
+        <tbody>${members.map((node) => html`<tr>
           <th scope="row">${node.id} <small>${node.address}</small></th>
-          <td><span class="still"><${Mark} is=${mark(node)} /> ${node.serving}</span>
-            ${node.error && html`<small class="why" title=${node.error}>${brief(node.error)}</small>`}</td>
+          <td><span class="nowrap"><${StatusIcon} status=${getNodeStatus(node)} /> ${node.serving}</span>
+            ${node.error && html`<small class="reason" title=${node.error}>${summarizeError(node.error)}</small>`}</td>
           <td>${node.role}</td>
-          <td class="number">${node.error ? "–" : `${number(node.lag)} entries`}</td>
-          <td class="number">${node.disk ? size(node.disk.free_bytes) : "–"}${node.disk?.full && " – full"}</td>
+          <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} entries`}</td>
+          <td class="number">${node.disk ? formatSize(node.disk.free_bytes) : "–"}
+            ${node.disk?.full && " – full"}</td>
           <td>${node.version ?? "–"}</td>
         </tr>`)}</tbody>
       </table></div>
       <h2>Recent changes</h2>
       <div class="scroll"><table class="stack">
-        <${Head} names=${["Time", "Node", "State", "Reason"]} />
+        <${TableHead} names=${["Time", "Node", "State", "Reason"]} />
         <tbody>${changes.map((change) => html`<tr>
-          <td class="still"><${Time} at=${change.at_ms} exact plain /></td><td class="still">node ${change.node}</td>
-          <td class="still">${change.state}</td><td class="rest">${change.reason}</td></tr>`)}</tbody>
+          <td class="nowrap"><${Time} unixMs=${change.at_ms} withSeconds withoutAge /></td>
+          <td class="nowrap">node ${change.node}</td>
+          <td class="nowrap">${change.state}</td><td class="rest">${change.reason}</td></tr>`)}</tbody>
       </table></div>`}`;
 }

@@ -19,6 +19,7 @@ from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.cli import main
 from quiesce_tools.cli.commands import backup, drills, nodes, policies, snapshots
+from quiesce_tools.cli.console.display import format_table
 from quiesce_tools.cli.output import Output
 
 # As long as they become in practice.
@@ -160,3 +161,16 @@ def test_no_color_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert colours()
     monkeypatch.setenv("NO_COLOR", "1")
     assert not colours()
+
+
+def test_columns_align_with_wide_and_combining_characters() -> None:
+    rows = [["東京都", "a"], ["Zu\u0308rich", "b"], ["Rome", "c"]]
+    out = io.StringIO()
+    Output(out=out).print_table(["City", "Id"], rows, {})
+    assert out.getvalue().splitlines() == ["CITY    ID", "東京都  a", "Zu\u0308rich  b", "Rome    c"]
+    lines = format_table([">City", "Id"], rows, width=80).splitlines()
+    assert lines[3:6] == ["|東京都|a   |", "|Zu\u0308rich|b   |", "|  Rome|c   |"]
+
+
+def test_wide_characters_are_cut_at_the_width_of_the_table() -> None:
+    assert format_table(["City"], [["東京都" * 9]], width=12).splitlines()[2:4] == ["+----------+", "|東京都 ...|"]

@@ -1,0 +1,181 @@
+// What all views share: requests, times and sizes as text, and the headline.
+
+import { html, useEffect, useState } from "./vendor/preact.js";
+
+export class RequestError extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+let clockOffsetMs = 0;
+
+/** The time of `quiesce web`. The clock of this browser may be wrong. */
+export const getServerTime = () => Date.now() + clockOffsetMs;
+
+/** Fetch JSON from `quiesce web`. Without a body it is a GET request. Throws RequestError. */
+export async function fetchJson(path, body, method = body === undefined ? "GET" : "POST") {
+  let response;
+  try {
+    response = await fetch(`status/${path}`, { method, body: body && JSON.stringify(body) });
+  } catch {
+    throw new RequestError(0, "`quiesce web` does not answer.");
+  }
+  // The header has whole seconds.
+  const offsetMs = Date.parse(response.headers.get("date")) - Date.now();
+  clockOffsetMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
+  if (response.status === 204) return null;
+  const content = await response.json().catch(() => ({}));
+  if (response.ok) return content;
+  const message = content.message ?? `The answer has the status ${response.status}.`;
+  throw new RequestError(response.status, message);
+}
+
+/**
+ * Fetch a path while the page is visible; with an interval of 0, once. Return a resource: `{ data, error, fetchedMs }`.
+ * After an error, `data` is the last good response.
+ */
+export function usePolling(path, intervalSeconds) {
+  const [resource, setResource] = useState({ path });
+  useEffect(() => {
+    let timer = 0;
+    let cancelled = false;
+    async function load() {
+      clearTimeout(timer);
+      const updateResource = await fetchJson(path).then(
+        (data) => () => ({ path, data, fetchedMs: getServerTime() }),
+        (error) => (previous) => ({ ...(previous.path === path ? previous : { path }), error }),
+      );
+      if (cancelled) return;
+      setResource(updateResource);
+      clearTimeout(timer);
+      if (intervalSeconds && !document.hidden) timer = setTimeout(load, intervalSeconds * 1000);
+    }
+    const loadIfVisible = () => document.hidden || load();
+    if (path !== null) {
+      load();
+      document.addEventListener("visibilitychange", loadIfVisible);
+    }
+    return () => {
+      cancelled = true;
+      clearTimeout(timer);
+      document.removeEventListener("visibilitychange", loadIfVisible);
+    };
+  }, [path, intervalSeconds]);
+  return resource.path === path ? resource : {};
+}
+
+// --- text
+
+const minutesFormat = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit" });
+const secondsFormat = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const dayFormat = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+const weekdayFormat =
+  new Intl.DateTimeFormat("en-GB", { weekday: "short", day: "numeric", month: "short", timeZone: "UTC" });
+const numberFormat = new Intl.NumberFormat("en-GB");
+
+/** The first clause of an error. The rest says why, and what to do. */
+export const summarizeError = (message) => `${message.split(/: |\. /)[0].replace(/\.$/, "")}.`;
+export const formatNumber = (value) => numberFormat.format(value);
+export const formatDate = (isoDate) => weekdayFormat.format(new Date(isoDate));
+
+export function formatSize(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  let unit = 0;
+  for (; bytes >= 1023.5 && unit < 4; unit++) bytes /= 1024;
+  return `${unit ? bytes.toFixed(1) : bytes} ${units[unit]}`;
+}
+
+export function formatDuration(ms) {
+  if (ms < 1000) return `${Number(ms.toPrecision(3))} ms`;
+  if (ms < 60_000) return `${Number((ms / 1000).toPrecision(3))} s`;
+  const units = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1000]];
+  const largestUnit = units.findIndex(([, unitMs]) => ms >= unitMs);
+  return units.slice(largestUnit, largestUnit + 2).map(([name, unitMs]) => {
+    const value = Math.floor(ms / unitMs);
+    ms -= value * unitMs;
+    return value ? `${value} ${name}` : "";
+  }).join(" ").trim();
+}
+
+function formatAge(ms) {
+  const distanceMs = Math.abs(getServerTime() - ms);
+  const text = formatDuration(Math.max(distanceMs, 1000)).split(" ").slice(0, 2).join(" ").replace(/\.\d+/, "");
+  return ms > getServerTime() ? `in ${text}` : `${text} ago`;
+}
+
+/** A point in time in the user's zone, such as "today 02:30 (2 h ago)". */
+export function Time({ unixMs, withSeconds, withoutAge }) {
+  if (!unixMs) return "–";
+  const time = new Date(unixMs);
+  const toMidnight = (ms) => new Date(ms).setHours(0, 0, 0, 0);
+  const daysAgo = Math.round((toMidnight(getServerTime()) - toMidnight(unixMs)) / 86_400_000);
+  const day = { "-1": "tomorrow", 0: "today", 1: "yesterday" }[daysAgo] ?? dayFormat.format(time);
+  const text = `${day} ${(withSeconds ? secondsFormat : minutesFormat).format(time)}`;
+  return html`<time datetime=${time.toISOString()} title=${time.toISOString()}>${text}${
+    withoutAge ? "" : html`<span class="ago"> (${formatAge(unixMs)})</span>`}</time>`;
+}
+
+// --- components
+
+const ICON_PATHS = {
+  good: "M2.5 6.5 5 9l4.5-5.5",
+  note: "M6 3.2v.1M6 5.6V9",
+  warn: "M6 2.8v4M6 9v.1",
+  bad: "M3.2 3.2l5.6 5.6M8.8 3.2 3.2 8.8",
+  verified: "M2.5 6.5 5 9l4.5-5.5",
+  made: "M6 5.9v.2",
+  failed: "M3.2 3.2l5.6 5.6M8.8 3.2 3.2 8.8",
+  missed: "M3 6h6",
+  deleted: "M6 5.9v.2",
+  running: "M6 3v3l2 1.4",
+  none: "",
+};
+
+/** A small sign, so that no state depends on its colour alone. */
+export const StatusIcon = ({ status }) =>
+  html`<svg class="status-icon" data-status=${status} viewBox="0 0 12 12" aria-hidden="true">
+    <path d=${ICON_PATHS[status]} /></svg>`;
+
+/** A sentence from the server: texts, and numbers that are points in time. */
+const Sentence = ({ parts }) =>
+  parts.map((part) => (typeof part === "number" ? html`<${Time} unixMs=${part} />` : part));
+
+/** The question of a view, and its answer. */
+export function Headline({ question, resource, children }) {
+  const { data, error, fetchedMs } = resource;
+  const answer = data?.answer;
+  const level = error ? "bad" : answer?.level ?? "none";
+  return html`
+    <header class="headline" data-level=${level}>
+      <h1>${question}</h1>
+      ${error && html`<p class="first"><${StatusIcon} status="bad" /><span>${summarizeError(error.message)}</span></p>
+        <p class="stale">${error.message}</p>
+        ${fetchedMs && html`<p class="stale">What follows is from <${Time} unixMs=${fetchedMs} withSeconds />.</p>`}`}
+      ${answer && html`<p class=${error ? "stale" : "first"}>
+        ${!error && html`<${StatusIcon} status=${level} />`}<span><${Sentence} parts=${answer.parts} /></span></p>
+        ${answer.notes.length > 0 && html`<ul class="notes">
+          ${answer.notes.map((note) => html`<li><${Sentence} parts=${note} /></li>`)}</ul>`}`}
+      ${!answer && !error && html`<p class="first wait"><span>Asking the cluster …</span></p>`}
+      ${children}
+    </header>`;
+}
+
+/** The head of a table. The name of a column with numbers begins with ">". */
+export const TableHead = ({ names }) => html`<thead><tr>${names.map((name) =>
+  html`<th class=${name[0] === ">" ? "number" : ""}>${name.replace(/^>/, "")}</th>`)}</tr></thead>`;
+
+/** A command for the terminal, with a button that copies it. */
+export function CopyableCommand({ text }) {
+  const [copied, setCopied] = useState(false);
+  async function copyText() {
+    await navigator.clipboard.writeText(text);
+    setCopied(true);
+    setTimeout(() => setCopied(false), 2000);
+  }
+  // Browsers offer the clipboard only to pages from this machine or with HTTPS.
+  return html`<div class="command"><code tabindex="0">${text}</code>
+    ${navigator.clipboard &&
+      html`<button type="button" onClick=${copyText}>${copied ? "Copied" : "Copy"}</button>`}</div>`;
+}
