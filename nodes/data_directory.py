@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
@@ -19,7 +18,6 @@ import msgspec
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import (
     DamagedStore,
-    DirectoryInUse,
     DirectoryNotEmpty,
     FileUnusable,
     InvalidConfiguration,
@@ -27,6 +25,7 @@ from quiesce.errors import (
 )
 from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import sync_directory, write_durably
+from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot import MalformedObject
 from quiesce_core.snapshot.containers import seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.history import Lineage
@@ -75,18 +74,10 @@ class DataDirectory:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
         """
-        lock = self.path / _LOCK_FILE
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
             raise build_disk_error("open", self.path, error) from error
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            os.close(descriptor)
-            raise DirectoryInUse(path=self.path, lock=lock) from error
-        self._lock_descriptor = descriptor
 
     def unlock(self) -> None:
         """Release the lock."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import os
 import shutil
@@ -15,22 +14,21 @@ import tempfile
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import Any, TypeVar
 
 from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
-    DirectoryInUse,
     ExitCode,
-    FileUnusable,
     NoSpaceForDrill,
     Unavailable,
     build_disk_error,
 )
 from quiesce.text import format_size
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
-from quiesce_core.daemon.child_process import ChildCommand, find_free_port
+from quiesce_core.base.file_locks import lock_private_directory
+from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code, find_free_port
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot import Manifest
@@ -49,7 +47,7 @@ class ScratchDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock: IO[str] | None = None
+        self._lock: int | None = None
 
     def remove_leftovers(self) -> list[str]:
         """Remove what a crashed coordinator has left, and return the names. Does not create the directory.
@@ -96,28 +94,8 @@ class ScratchDirectory:
         return [path.name for path in leftovers]
 
     def _lock_directory(self) -> None:
-        if self._lock is not None:
-            return
-        try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # If other users can write to the parent, one of them may have created this directory to read the restored
-            # data.
-            status = self.path.lstat()
-            if status.st_uid != os.geteuid() or self.path.is_symlink():
-                raise FileUnusable(file=self.path, detail="it belongs to another user")
-            lock = (self.path / _LOCK_FILE).open("a")
-        except OSError as error:
-            raise FileUnusable(file=self.path, detail=error.strerror or error) from error
-        try:
-            # Child processes do not inherit the lock, and it ends with this process.
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            lock.close()
-            raise DirectoryInUse(path=self.path, lock=self.path / _LOCK_FILE) from None
-        except BaseException:
-            lock.close()
-            raise
-        self._lock = lock
+        if self._lock is None:
+            self._lock = lock_private_directory(self.path, _LOCK_FILE)
 
 
 Result = TypeVar("Result")
@@ -351,8 +329,9 @@ class TemporaryCluster:
 
 
 def _build_exit_error(child: ChildCommand, exit_code: int) -> ProcessFailed:
-    exit_description = f"was ended by signal {-exit_code}" if exit_code < 0 else f"ended with code {exit_code}"
-    return ProcessFailed(f"its process {exit_description}; its last words: {child.read_last_log_line()}")
+    return ProcessFailed(
+        f"its process {describe_exit_code(exit_code)}; last line of its log: {child.read_last_log_line()}"
+    )
 
 
 def _parse_check_result(result_json: dict[str, Any]) -> DrillCheckResult:

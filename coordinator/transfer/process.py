@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
-import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -21,18 +19,14 @@ import msgspec
 from quiesce import errors
 from quiesce.errors import (
     DeadlineExceeded,
-    DirectoryInUse,
-    FileUnusable,
     InvalidRequest,
     QuiesceError,
     TransferFailed,
     TransferRefused,
     build_disk_error,
 )
-from quiesce.v1.transfer_pb2 import ImportSettings
+from quiesce_core.base.file_locks import lock_private_directory
 from quiesce_core.daemon.child_process import ChildCommand
-from quiesce_core.orientdb import ImportOptions
-from quiesce_core.orientdb.options import list_declared_options
 
 _LOCK_FILE = "transfers.lock"
 _PREFIX = "transfer-"
@@ -53,7 +47,7 @@ class Spool:
         self.max_transfers = max_transfers
         self._used_bytes = 0
         self._active_transfers = 0
-        self._lock: IO[str] | None = None
+        self._lock: int | None = None
 
     @contextlib.contextmanager
     def allocate_directory(self) -> Iterator[TransferDirectory]:
@@ -93,19 +87,7 @@ class Spool:
         """Lock the directory, and remove what a crashed coordinator has left in it."""
         if self._lock is not None:
             return
-        try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if self.path.lstat().st_uid != os.geteuid() or self.path.is_symlink():
-                raise FileUnusable(file=self.path, detail="it belongs to another user")
-            lock = (self.path / _LOCK_FILE).open("a")
-        except OSError as error:
-            raise build_disk_error("open", self.path, error) from error
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            lock.close()
-            raise DirectoryInUse(path=self.path, lock=_LOCK_FILE) from error
-        self._lock = lock
+        self._lock = lock_private_directory(self.path, _LOCK_FILE)
         for leftover in self.path.glob(f"{_PREFIX}*"):
             shutil.rmtree(leftover, ignore_errors=True)
 
@@ -209,20 +191,3 @@ def _parse_process_error(last_log_line: str, exit_code: int, file_name: str) -> 
         return errors.build_error_from_reason(error_json["reason"], fields)
     except (msgspec.DecodeError, KeyError, TypeError):
         return TransferFailed(detail=f"the process ended with {exit_code}: {last_log_line}")
-
-
-def build_import_arguments(settings: ImportSettings) -> list[str]:
-    """Return the equivalent flags of `quiesce import`."""
-    values_by_name = {descriptor.name: value for descriptor, value in settings.ListFields()}
-    arguments = []
-    for name, default, spec in list_declared_options(ImportOptions):
-        value = values_by_name.get(name)
-        if default is False:
-            arguments += [f"--{spec.flag}"] if value else []
-        elif isinstance(value, bool):
-            arguments.append(f"--{spec.flag}={str(value).lower()}")
-        elif isinstance(value, str):
-            arguments.append(f"--{spec.flag}={value}")
-        else:
-            arguments += [f"--{spec.flag}={item}" for item in value or ()]
-    return arguments

@@ -16,7 +16,6 @@ from coordinator.transfer.process import (
     TransferDirectory,
     TransferProcess,
     append_to_file,
-    build_import_arguments,
 )
 from quiesce.errors import DeadlineExceeded, InvalidRequest, TransferRefused
 from quiesce.limits import WINDOW_BYTES
@@ -76,7 +75,10 @@ class TransferService(TransfersServicer):
             file = directory.path / "file"
             await self._receive_file(context, directory, file)
             arguments = ["import", str(file), f"--database={header.database}", f"--cluster={self._cluster}"]
-            arguments += build_import_arguments(header.settings)
+            settings_path = directory.path / "settings"
+            with settings_path.open("wb") as settings_file:
+                await asyncio.to_thread(append_to_file, settings_file, header.settings.SerializeToString())
+            arguments.append(f"--settings={settings_path}")
             async for line in process.run(arguments, file_name=header.file_name or "the file"):
                 if line.get("type") == "result":
                     for part in _split_report_into_chunks(line):

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-import fcntl
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,8 +14,9 @@ from pathlib import Path
 import msgspec
 
 from quiesce.client.connections import split_addresses
-from quiesce.errors import DirectoryInUse, DirectoryNotEmpty, FileUnusable, QuiesceError
+from quiesce.errors import DirectoryNotEmpty, FileUnusable, QuiesceError
 from quiesce_core.base.durable_files import write_durably
+from quiesce_core.base.file_locks import lock_directory
 
 CLUSTER_FILE = "cluster.json"
 LOCK_FILE = "up.lock"
@@ -86,15 +87,11 @@ def lock_cluster_directory(directory: Path) -> Iterator[None]:
         DirectoryInUse: another process has the lock.
         FileUnusable: the directory cannot be created or written.
     """
-    lock = directory / LOCK_FILE
     try:
-        directory.mkdir(parents=True, exist_ok=True)
-        stream = lock.open("a")
+        descriptor = lock_directory(directory, LOCK_FILE)
     except OSError as error:
         raise FileUnusable(file=directory, detail=error.strerror or error) from None
-    with stream:
-        try:
-            fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise DirectoryInUse(path=directory, lock=lock) from None
+    try:
         yield
+    finally:
+        os.close(descriptor)

@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import os
 import random
+import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.rpc.credentials import INSECURE_VARIABLE
@@ -52,18 +54,33 @@ class ChildCommand:
             for name, value in os.environ.items()
             if name in _INHERITED_VARIABLES or not name.startswith(("QUIESCE_", NOTIFY_SOCKET))
         }
+        return await cls.spawn(
+            [*QUIESCE_COMMAND, *arguments],
+            log_path=log_path,
+            capture_stdout=capture_stdout,
+            env={**environment, "TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory)},
+            # Ctrl-C in the terminal must only reach the coordinator.
+            start_new_session=True,
+        )
+
+    @classmethod
+    async def spawn(
+        cls, command: Sequence[str], *, log_path: Path, capture_stdout: bool = False, **popen_options: Any
+    ) -> ChildCommand:
+        """Start any command, with further options of `subprocess.Popen`.
+
+        Raises:
+            OSError: the process cannot be started.
+        """
         with log_path.open("ab") as output:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid())),
-                *QUIESCE_COMMAND,
-                *arguments,
+                *command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE if capture_stdout else output,
                 stderr=output,
-                env={**environment, "TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory)},
                 limit=_LINE_BYTES,
-                # Ctrl-C in the terminal must only reach the coordinator.
-                start_new_session=True,
+                **popen_options,
             )
         return cls(process, log_path)
 
@@ -82,16 +99,19 @@ class ChildCommand:
         """Wait until the process has ended. Return its exit code."""
         return await self._process.wait()
 
+    def send_signal(self, signal_number: signal.Signals) -> None:
+        """Send a signal, unless the process has ended."""
+        if self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                self._process.send_signal(signal_number)
+
     def terminate(self) -> None:
         """Send SIGTERM."""
-        with contextlib.suppress(ProcessLookupError):
-            self._process.terminate()
+        self.send_signal(signal.SIGTERM)
 
     async def kill(self) -> None:
         """Send SIGKILL and wait for the exit. Raises TimeoutError if the process does not end."""
-        if self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                self._process.kill()
+        self.send_signal(signal.SIGKILL)
         async with asyncio.timeout(_KILL_TIMEOUT_S):
             await self._process.wait()
 
@@ -103,7 +123,17 @@ class ChildCommand:
                 lines = stream.read().decode(errors="replace").splitlines()
         except OSError:
             lines = []
-        return next((line.strip() for line in reversed(lines) if line.strip()), "it said nothing")
+        return next((line.strip() for line in reversed(lines) if line.strip()), "none")
+
+
+def describe_exit_code(code: int) -> str:
+    """Return how a process has ended, such as `was killed by SIGKILL`. A negative code is a signal."""
+    if code >= 0:
+        return f"ended with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was killed by signal {-code}"
 
 
 def find_free_port() -> int:

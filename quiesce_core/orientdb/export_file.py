@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import zlib
 from pathlib import Path
@@ -14,6 +13,7 @@ from isal import isal_zlib
 
 from quiesce.errors import FileExists, FileUnusable
 from quiesce_core.base.durable_files import fsync
+from quiesce_core.base.file_locks import lock_file
 
 # Levels that isal compresses. At each of them, isal is faster than zlib's fastest level. zlib does the other levels.
 _ISAL_LEVELS: Final = (1, 2, 3)
@@ -156,12 +156,10 @@ class ExportFile(ExportStream):
         super().__init__(file, path, level=level)
 
     def _open_temporary_file(self, buffer_bytes: int) -> BinaryIO:
-        descriptor = os.open(self._temporary_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             # Two exports to the same name must not mix. The file of a dead process is reused.
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            descriptor = lock_file(self._temporary_path)
         except BlockingIOError:
-            os.close(descriptor)
             raise FileUnusable(file=self.path, detail="another export is being written to it") from None
         os.ftruncate(descriptor, 0)
         return os.fdopen(descriptor, "wb", buffering=buffer_bytes)

@@ -23,7 +23,7 @@ import msgspec
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.client.coordinator import AsyncTransfers
-from quiesce.errors import DeadlineExceeded, FileUnusable, QuiesceError, TransferFailed, Unavailable
+from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, TransferFailed, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.transfer_pb2 import ImportSettings
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
@@ -37,6 +37,7 @@ from quiesce_core.orientdb import (
     import_database,
     parse_import_options,
 )
+from quiesce_core.orientdb.options import list_declared_options
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
@@ -242,6 +243,8 @@ Result = TypeVar("Result")
 )
 # The console's IMPORT DATABASE uses this option.
 @click.option("--replace-empty", is_flag=True, hidden=True)
+# A coordinator uses this option: a file with the ImportSettings of its caller.
+@click.option("--settings", "settings_file", type=click.File("rb"), hidden=True)
 @click.option("--via-coordinator", is_flag=True, help="Send the file to a coordinator, which imports it.")
 @coordinator_option
 @cluster_option
@@ -252,6 +255,7 @@ def run_import(
     file: Path,
     database: str,
     skipped_path: Path | None,
+    settings_file: IO[bytes] | None,
     via_coordinator: bool,
     coordinator: str,
     cluster: str,
@@ -265,6 +269,8 @@ def run_import(
     records are imported and checked.
     """
     options = build_import_options(**flag_values)
+    if settings_file is not None:
+        options = import_options_from_message(ImportSettings.FromString(settings_file.read()))
     if skipped_path is not None and options.on_error != OnError.SKIP:
         raise click.UsageError("--skipped needs --on-error=skip.")
     for ignored_option in options.without_effect:
@@ -347,6 +353,23 @@ def import_options_to_message(options: ImportOptions) -> ImportSettings:
     values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
     lists = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
     return ImportSettings(**values | lists)
+
+
+def import_options_from_message(settings: ImportSettings) -> ImportOptions:
+    """Return the options that `import_options_to_message` has encoded. Absent fields get their defaults.
+
+    Raises:
+        InvalidRequest: a text is invalid.
+    """
+    parsers = {name: spec.parse for name, _, spec in list_declared_options(ImportOptions)}
+    values: dict[str, Any] = {}
+    for field, value in settings.ListFields():
+        try:
+            values[field.name] = parsers[field.name](value) if isinstance(value, str) else value
+        except ValueError as error:
+            raise InvalidRequest(detail=f"{field.name}: {error}") from None
+    lists = {name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)}
+    return ImportOptions(**values | lists)
 
 
 async def import_via_coordinator(

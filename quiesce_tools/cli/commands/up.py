@@ -41,7 +41,7 @@ from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
 from quiesce_tools.cli.output import Output
-from quiesce_tools.cli.supervisor import COORDINATOR, ChildProcesses
+from quiesce_tools.cli.supervisor import COORDINATOR, Supervisor
 
 _CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
 # They are renewed at each start.
@@ -179,7 +179,7 @@ async def _run_cluster(
     *,
     is_new: bool,
 ) -> None:
-    processes = ChildProcesses(children, directory / "logs", output.print_message)
+    processes = Supervisor(children, directory / "logs", output.print_message)
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signal_number, _stop_processes, output, processes)
@@ -196,7 +196,7 @@ async def _run_cluster(
     output.print_message("All processes have stopped.")
 
 
-def _stop_processes(output: Output, processes: ChildProcesses) -> None:
+def _stop_processes(output: Output, processes: Supervisor) -> None:
     processes.stop()
     # This fails if the reader of the output has ended.
     output.print_message("Stopping. Press Ctrl-C again to force.")
@@ -204,7 +204,7 @@ def _stop_processes(output: Output, processes: ChildProcesses) -> None:
 
 async def _announce_when_ready(
     output: Output,
-    processes: ChildProcesses,
+    processes: Supervisor,
     directory: Path,
     layout: ClusterLayout,
     certificates: Path | None,

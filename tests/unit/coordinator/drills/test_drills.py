@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -286,7 +287,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     left = coordinator.scratch.create_drill_directory()
     await coordinator.crash()
     assert coordinator.scratch._lock is not None
-    coordinator.scratch._lock.close()
+    os.close(coordinator.scratch._lock)
 
     cluster = coordinator.drills._history._client
     assert isinstance(cluster, FakeCluster)

@@ -300,7 +300,7 @@ def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) ->
     assert under_way.exists()
     # As when its process ends.
     assert one._lock is not None
-    one._lock.close()
+    os.close(one._lock)
     assert other.remove_leftovers() == [under_way.name]
 
 

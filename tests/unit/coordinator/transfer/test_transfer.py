@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import click
 import pytest
 
-from coordinator.transfer.process import Spool, TransferProcess, build_import_arguments
+from coordinator.transfer.process import Spool, TransferProcess
 from quiesce.errors import DirectoryInUse, FileUnusable, InvalidRequest, TransferRefused
 from quiesce.v1.transfer_pb2 import ImportSettings
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options
-from quiesce_tools.cli.commands import import_
-from quiesce_tools.cli.commands.import_ import import_options_to_message
-from quiesce_tools.cli.transfer_options import apply_flags
+from quiesce_tools.cli.commands.import_ import import_options_from_message, import_options_to_message
 
 OTHERWISE = ImportOptions(
     merge=True,
@@ -38,23 +35,17 @@ OTHERWISE = ImportOptions(
 
 @pytest.mark.parametrize("options", [ImportOptions(), OTHERWISE])
 def test_import_options_survive_round_trip_through_settings(options: ImportOptions) -> None:
-    arguments = build_import_arguments(
-        ImportSettings.FromString(import_options_to_message(options).SerializeToString())
-    )
-    context = import_.run_import.make_context("import", ["file", "--database=x", *arguments])
-    assert apply_flags(ImportOptions(), context.params) == options
+    settings = ImportSettings.FromString(import_options_to_message(options).SerializeToString())
+    assert import_options_from_message(settings) == options
 
 
 def test_settings_that_are_absent_are_the_defaults() -> None:
-    assert build_import_arguments(ImportSettings()) == []
+    assert import_options_from_message(ImportSettings()) == ImportOptions()
 
 
-def test_every_setting_is_an_option_of_the_command() -> None:
-    known = {option for one in import_.run_import.params if isinstance(one, click.Option) for option in one.opts}
-    assert {one.partition("=")[0] for one in build_import_arguments(import_options_to_message(OTHERWISE))} <= known
-    assert (
-        len(build_import_arguments(import_options_to_message(OTHERWISE))) == len(ImportSettings.DESCRIPTOR.fields) + 1
-    )
+def test_invalid_setting_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="on_error"):
+        import_options_from_message(ImportSettings(on_error="ignore"))
 
 
 def test_a_coordinator_accepts_every_option_of_an_import() -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -23,151 +22,134 @@ from quiesce.errors import (
     InvalidConfiguration,
     NodeRemoved,
 )
+from quiesce_core.daemon.child_process import ChildCommand
 from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.supervisor import (
-    HEALTHY_AFTER_S,
-    INITIAL_BACKOFF_S,
-    MAX_BACKOFF_S,
-    STOP_FIRST_GRACE_S,
-    STOP_TIMEOUT_S,
-    ChildExited,
-    ChildProcesses,
-    KillChild,
-    ReportChildKilled,
-    ReportChildRestart,
-    ReportFinalExit,
-    StartChild,
-    StopRequested,
-    Supervisor,
-    SupervisorTick,
-    TerminateChild,
-)
+from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
 from tests.scenarios.cluster import free_port_range
+from tests.virtual_time import in_virtual_time
 
-# --- the supervisor's core
-
-
-@pytest.fixture
-def running() -> Supervisor:
-    supervisor = Supervisor(["a", "b"])
-    assert supervisor.step(SupervisorTick(), 0.0) == [StartChild("a"), StartChild("b")]
-    return supervisor
+# --- the supervisor, in virtual time
 
 
-def test_removed_node_is_not_restarted(running: Supervisor) -> None:
-    assert running.step(ChildExited("a", NodeRemoved.exit_code), 5.0) == [ReportFinalExit("a", NodeRemoved.exit_code)]
-    assert running.get_next_tick_s() is None
-    assert running.step(SupervisorTick(), 500.0) == []
-    assert running.step(StopRequested(), 501.0) == [TerminateChild("b")]
-    running.step(ChildExited("b", 0), 502.0)
-    assert running.ended
+class FakeChild:
+    """A process that ends when a test says so, or at SIGKILL."""
+
+    def __init__(self, name: str, events: list[str]) -> None:
+        self.name, self.events = name, events
+        self.exit_code: asyncio.Future[int] = asyncio.Future()
+
+    def record_event(self, event: str) -> None:
+        self.events.append(f"{asyncio.get_running_loop().time():g} {event} {self.name}")
+
+    def send_signal(self, signal_number: signal.Signals) -> None:
+        self.record_event(signal_number.name)
+        if signal_number == signal.SIGKILL:
+            self.exit_code.set_result(-signal_number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    async def wait(self) -> int:
+        return await self.exit_code
+
+    def read_last_log_line(self) -> str:
+        return "none"
 
 
-def test_exited_child_restarts_with_growing_backoff(running: Supervisor) -> None:
-    now_s, delays = 0.0, []
-    for _ in range(9):
-        (said,) = running.step(ChildExited("a", 1), now_s)
-        assert isinstance(said, ReportChildRestart)
-        delays.append(said.delay_s)
-        assert running.step(SupervisorTick(), now_s) == []
-        now_s = running.get_next_tick_s() or 0.0
-        assert running.step(SupervisorTick(), now_s) == [StartChild("a")]
-    assert delays[:4] == [INITIAL_BACKOFF_S * 2**n for n in range(4)]
-    assert delays[-1] == MAX_BACKOFF_S
+class FakeHost:
+    """Runs a supervisor of a node and a coordinator. `events` has the starts and signals, with their times."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, spawn_s: float = 0) -> None:
+        self.children: dict[str, FakeChild] = {}
+        self.events: list[str] = []
+        self.messages: list[str] = []
+        self.spawn_s = spawn_s
+        monkeypatch.setattr(ChildCommand, "spawn", self.spawn)
+        self.supervisor = Supervisor({name: [name] for name in ("node", COORDINATOR)}, Path(), self.messages.append)
+        self.task = asyncio.create_task(self.supervisor.run())
+
+    async def spawn(self, command: list[str], **_: object) -> FakeChild:
+        await asyncio.sleep(self.spawn_s)
+        child = self.children[command[0]] = FakeChild(command[0], self.events)
+        child.record_event("start")
+        return child
+
+    async def end_child(self, name: str, code: int, *, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        self.children[name].exit_code.set_result(code)
+
+    async def stop(self, *, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        self.supervisor.stop()
 
 
-def test_backoff_resets_after_healthy_run(running: Supervisor) -> None:
-    for now_s in (0.0, 1.0):
-        running.step(ChildExited("a", 1), now_s)
-        running.step(SupervisorTick(), now_s + 1.0)
-    assert running.step(ChildExited("a", -9), 2.0 + HEALTHY_AFTER_S) == [ReportChildRestart("a", -9, INITIAL_BACKOFF_S)]
+@in_virtual_time
+async def test_backoff_grows_and_resets_after_healthy_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    for after_s in (*[40] * 8, 40 + HEALTHY_AFTER_S):
+        await host.end_child("node", 1, after_s=after_s)
+    await asyncio.sleep(1)
+    starts_s = [float(event.split()[0]) for event in host.events[2:]]
+    assert [start_s % 40 for start_s in starts_s[:8]] == [0.5, 1, 2, 4, 8, 16, 30, 30]
+    assert starts_s[8] == 420.5
 
 
-def test_stop_waits_then_kills(running: Supervisor) -> None:
-    assert running.step(StopRequested(), 5.0) == [TerminateChild("a"), TerminateChild("b")]
-    assert running.step(ChildExited("a", 0), 6.0) == []
-    assert running.get_next_tick_s() == 5.0 + STOP_TIMEOUT_S
-    assert running.step(SupervisorTick(), 5.0 + STOP_TIMEOUT_S) == [ReportChildKilled("b"), KillChild("b")]
-    assert not running.ended
-    assert running.step(ChildExited("b", -9), 15.1) == []
-    assert running.ended
-    assert running.get_next_tick_s() is None
+@in_virtual_time
+async def test_removed_node_is_not_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    await host.end_child("node", NodeRemoved.exit_code, after_s=1)
+    await host.stop(after_s=99)
+    await host.end_child(COORDINATOR, 0, after_s=1)
+    await host.task
+    assert host.events[2:] == ["100 SIGTERM coordinator"]
+    assert host.messages == ["node ended with code 10, and will not restart. Last line of its log: none"]
 
 
-def test_second_stop_request_kills_immediately(running: Supervisor) -> None:
-    running.step(StopRequested(), 5.0)
-    assert running.step(StopRequested(), 5.1) == [KillChild("a"), KillChild("b")]
+@in_virtual_time
+async def test_nodes_stop_after_coordinator_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    await host.stop(after_s=1)
+    await host.end_child(COORDINATOR, 0, after_s=1)
+    await host.end_child("node", 0, after_s=1)
+    await host.task
+    assert (host.events[2:], host.messages) == (["1 SIGTERM coordinator", "2 SIGTERM node"], [])
 
 
-@pytest.fixture
-def with_first() -> Supervisor:
-    supervisor = Supervisor(["a", "first"], stop_first={"first"})
-    supervisor.step(SupervisorTick(), 0.0)
-    return supervisor
+@in_virtual_time
+async def test_stop_waits_then_kills(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    await host.stop(after_s=1)
+    await host.task
+    assert host.events[2:] == ["1 SIGTERM coordinator", "6 SIGTERM node", "16 SIGKILL node", "16 SIGKILL coordinator"]
+    assert host.messages[0] == "node did not stop in time, and was killed"
 
 
-def test_remaining_children_stop_after_stop_first_child_exits(with_first: Supervisor) -> None:
-    assert with_first.step(StopRequested(), 5.0) == [TerminateChild("first")]
-    assert with_first.step(ChildExited("first", 0), 6.0) == [TerminateChild("a")]
-    assert with_first.get_next_tick_s() == 6.0 + STOP_TIMEOUT_S
-    with_first.step(ChildExited("a", 0), 6.5)
-    assert with_first.ended
+@in_virtual_time
+async def test_second_stop_request_kills_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    await host.stop(after_s=1)
+    await host.stop(after_s=1)
+    await host.task
+    assert host.events[2:] == ["1 SIGTERM coordinator", "2 SIGKILL node", "2 SIGKILL coordinator"]
 
 
-def test_remaining_children_stop_after_grace_period(with_first: Supervisor) -> None:
-    with_first.step(StopRequested(), 5.0)
-    due_s = with_first.get_next_tick_s()
-    assert due_s == 5.0 + STOP_FIRST_GRACE_S
-    assert with_first.step(SupervisorTick(), due_s) == [TerminateChild("a")]
-    assert with_first.step(ChildExited("a", 0), due_s) == []
-    assert with_first.step(SupervisorTick(), due_s + STOP_TIMEOUT_S) == [ReportChildKilled("first"), KillChild("first")]
+@in_virtual_time
+async def test_stop_cancels_pending_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch)
+    await host.end_child(COORDINATOR, 1, after_s=1)
+    await host.stop(after_s=0.25)
+    await host.end_child("node", 0, after_s=1)
+    await host.task
+    assert host.events[2:] == ["1.25 SIGTERM node"]
 
 
-def test_stop_first_child_is_skipped_if_not_running(with_first: Supervisor) -> None:
-    with_first.step(ChildExited("first", 1), 1.0)
-    assert with_first.step(StopRequested(), 1.1) == [TerminateChild("a")]
-
-
-def test_stop_cancels_pending_restart(running: Supervisor) -> None:
-    running.step(ChildExited("a", 1), 1.0)
-    assert running.step(StopRequested(), 1.1) == [TerminateChild("b")]
-    assert running.step(SupervisorTick(), 2.0) == []
-    running.step(ChildExited("b", 0), 2.0)
-    assert running.ended
-
-
-@pytest.mark.parametrize("seed", range(50))
-def test_supervisor_terminates_for_any_event_order(seed: int) -> None:
-    chance, names = random.Random(seed), ["a", "b", "c"]
-    supervisor, alive, now_s = Supervisor(names, chance.sample(names, chance.randrange(3))), set[str](), 0.0
-
-    def step(event: ChildExited | StopRequested | SupervisorTick) -> None:
-        for effect in supervisor.step(event, now_s):
-            match effect:
-                case StartChild(name):
-                    assert name not in alive
-                    assert not supervisor.stopping
-                    alive.add(name)
-                case TerminateChild(name) | KillChild(name):
-                    assert name in alive
-
-    step(SupervisorTick())
-    for _ in range(60):
-        now_s += chance.random() * 10
-        step(SupervisorTick())
-        if alive and chance.random() < 0.4:
-            name = chance.choice(sorted(alive))
-            alive.remove(name)
-            step(ChildExited(name, chance.choice([0, 1, -9])))
-        if chance.random() < 0.03:
-            step(StopRequested())
-    step(StopRequested())
-    while alive:
-        name = chance.choice(sorted(alive))
-        alive.remove(name)
-        step(ChildExited(name, -9))
-    assert supervisor.ended
+@in_virtual_time
+async def test_stop_reaches_children_that_are_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(monkeypatch, spawn_s=2)
+    await host.stop(after_s=1)
+    await host.task
+    assert {"2 SIGTERM node", "2 SIGTERM coordinator"} <= set(host.events)
 
 
 # --- the directory
@@ -288,7 +270,7 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
     log = tmp_path / "sleeps.log"
     sleeps = build_child_command("import time; print('here', flush=True); time.sleep(60)")
     ends = build_child_command("print('my last words')")
-    processes = ChildProcesses({"sleeps": sleeps, "ends": ends}, tmp_path, said.append)
+    processes = Supervisor({"sleeps": sleeps, "ends": ends}, tmp_path, said.append)
     running = asyncio.create_task(processes.run())
     assert await asyncio.to_thread(wait_for, lambda: said and log.exists() and log.read_text() == "here\n")
     os.kill(processes.pids["sleeps"], signal.SIGKILL)
@@ -304,10 +286,10 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
 def test_children_die_with_their_parent_however_it_ends(tmp_path: Path) -> None:
     program = (
         "import asyncio, pathlib, sys\n"
-        "from quiesce_tools.cli.supervisor import ChildProcesses\n"
+        "from quiesce_tools.cli.supervisor import Supervisor\n"
         "child = [sys.executable, '-I', '-S', '-c', "
         "'import os, time; print(os.getpid(), flush=True); time.sleep(60)']\n"
-        f"asyncio.run(ChildProcesses({{'c': child}}, pathlib.Path({str(tmp_path)!r}), print).run())\n"
+        f"asyncio.run(Supervisor({{'c': child}}, pathlib.Path({str(tmp_path)!r}), print).run())\n"
     )
     with subprocess.Popen([sys.executable, "-c", program]) as parent:
         log = tmp_path / "c.log"

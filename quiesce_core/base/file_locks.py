@@ -1,0 +1,59 @@
+"""Locks that keep two processes from using the same file or directory.
+
+A lock ends when its descriptor is closed, or when the process ends, even if it is killed. Children do not inherit it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from pathlib import Path
+
+from quiesce.errors import DirectoryInUse, FileUnusable
+
+
+def lock_file(path: Path) -> int:
+    """Open a file for writing, create it if it is missing, and lock it. Return the descriptor. Never waits.
+
+    Raises:
+        BlockingIOError: another process, or another descriptor of this one, has the lock.
+        OSError: the file cannot be opened or locked.
+    """
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def lock_directory(directory: Path, lock_name: str) -> int:
+    """Create a directory if it is missing, and lock the file `lock_name` in it. Return the descriptor.
+
+    Raises:
+        DirectoryInUse: another process has the lock.
+        OSError: the directory or the file cannot be created.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    try:
+        return lock_file(directory / lock_name)
+    except BlockingIOError:
+        raise DirectoryInUse(path=directory, lock=directory / lock_name) from None
+
+
+def lock_private_directory(directory: Path, lock_name: str) -> int:
+    """Do the same as `lock_directory` for a directory that only this user may read.
+
+    Raises:
+        DirectoryInUse: another process has the lock.
+        FileUnusable: the directory cannot be created, or belongs to another user.
+    """
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # If other users can write to the parent, one of them may have created the directory to read our data.
+        if directory.lstat().st_uid != os.geteuid() or directory.is_symlink():
+            raise FileUnusable(file=directory, detail="it belongs to another user")
+        return lock_directory(directory, lock_name)
+    except OSError as error:
+        raise FileUnusable(file=directory, detail=error.strerror or error) from error
