@@ -205,6 +205,13 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         changes={"zip(encoded_writes, outcomes, strict=True)": "zip(encoded_writes, reversed(outcomes), strict=True)"},
     ),
     Mutant(
+        "cursors-outlive-their-engine",
+        breaks="a failed restore removes a store that RocksDB still has open",
+        kill="pytest tests/unit/nodes/offline/test_restored_state.py -k cannot_be_built",
+        where="nodes.store.engine:Engine.close",
+        changes={"cursor.close()": "pass"},
+    ),
+    Mutant(
         "combined-reads-have-no-barrier",
         breaks="linearizability: reads that share a call miss acknowledged writes",
         kill="pytest tests/unit/nodes/service/test_batching.py -k small_reads",
