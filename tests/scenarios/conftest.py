@@ -54,7 +54,7 @@ def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
     Otherwise gRPC enlarges the window by the bandwidth that it measures, and may receive a whole scan in advance.
     """
     options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
-    monkeypatch.setattr("quiesce_core.server.server.CHANNEL_OPTIONS", options)
+    monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", options)
 
 
 @pytest.fixture(scope="module")
