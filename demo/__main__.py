@@ -116,19 +116,17 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
 async def compare_restored(
     cluster: Cluster, before: Content, journal: list[Request | Acknowledged], backup: Backup, claims: Claims
 ) -> None:
-    """Compare each node of the restored cluster with what was acknowledged up to the mark."""
+    """Compare each node of the restored cluster with what was acknowledged up to the log position."""
     writes = [entry for entry in journal if isinstance(entry, Acknowledged)]
     expected = play(before, writes, backup.log_index)
     later = sum(write.index > backup.log_index for write in writes)
-    console.print(f"  {len(writes):,} acknowledged record changes, {later:,} of them after the mark")
+    console.print(f"  {len(writes):,} acknowledged record changes, {later:,} after the log position")
     for node, address in cluster.members.items():
         restored = await read_content(address, "world")
         wrong = differences(expected, restored.records)
-        claims.check(
-            f"node {node}: every record is as acknowledged at the mark (P1)", not wrong, f"{len(expected):,} records"
-        )
+        claims.check(f"node {node}: all records match the log position (P1)", not wrong, f"{len(expected):,} records")
         entries, wrong_entries = await index_differences(address, restored.database, expected)
-        claims.check(f"node {node}: every index entry is as the records say", not wrong_entries, f"{entries:,} entries")
+        claims.check(f"node {node}: all index entries match the records", not wrong_entries, f"{entries:,} entries")
         for line in (wrong + wrong_entries)[:5]:
             console.print(f"    [red]{line}[/]")
 
@@ -177,7 +175,7 @@ def demonstrate(directory: Path, claims: Claims) -> None:
         asyncio.run(compare_restored(restored, before, journal, first, claims))
 
     title("Summary")
-    console.print(f"  snapshot {first.snapshot_id} at mark (term {first.log_term}, index {first.log_index})")
+    console.print(f"  snapshot {first.snapshot_id} at log position (term {first.log_term}, index {first.log_index})")
     console.print(f"  repository {repository}")
     console.print(f"  export     {directory / 'world.json.gz'}")
 

@@ -76,7 +76,7 @@ def expected_entries(
 
 
 def play(before: Content, writes: Iterable[Acknowledged], log_position: int) -> dict[Place, tuple[int, bytes]]:
-    """Return what the records must be at `mark`: those before, changed by the writes acknowledged up to it.
+    """Return the expected records at `log_position`: `before`, changed by the writes acknowledged up to there.
 
     Of several writes to one record the greatest version is the last, and a removed record never comes back.
     """
