@@ -16,14 +16,14 @@ use raft::{Raft, StateRole, INVALID_ID};
 use crate::view::LogView;
 
 /// Real terms and indexes stay far below this limit. Greater numbers could overflow later.
-const MOST: u64 = 1 << 62;
+const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 /// The limit on how far one message may raise the term: one election per second for 34 years.
-const MOST_TERMS: u64 = 1 << 30;
-const MOST_CONTEXT: usize = 64;
+const MAX_TERM_INCREASE: u64 = 1 << 30;
+const MAX_CONTEXT_BYTES: usize = 64;
 
 #[derive(PartialEq, Eq)]
 pub enum Admission {
-    Take,
+    Accept,
     Refuse,
     /// A leader's heartbeat refers to entries that this node does not have.
     Claim,
@@ -34,14 +34,14 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
         return Admission::Refuse;
     };
-    let votes = raft.prs().conf().voters().contains(sender);
+    let sender_is_voter = raft.prs().conf().voters().contains(sender);
     if !is_addressed(raft, sender, message)
         || !is_in_range(message)
-        || !fits_term(raft, kind, votes, message)
+        || !is_acceptable_term(raft, kind, sender_is_voter, message)
     {
         return Admission::Refuse;
     }
-    if !votes {
+    if !sender_is_voter {
         // raft-rs commits up to the commit index in a vote message. Only voters know this index, so
         // ignore it from other senders.
         (message.commit, message.commit_term) = match kind {
@@ -53,40 +53,40 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
         };
     }
     let log = &raft.raft_log;
-    let last = log.last_index();
-    let this_term = message.term == raft.term;
+    let last_index = log.last_index();
+    let is_current_term = message.term == raft.term;
     // A term has at most one leader.
-    let may_lead = !this_term || [INVALID_ID, sender].contains(&raft.leader_id);
-    let leads = this_term && raft.leader_id == sender;
+    let may_lead = !is_current_term || [INVALID_ID, sender].contains(&raft.leader_id);
+    let sender_is_leader = is_current_term && raft.leader_id == sender;
     // A node acknowledges its last entry, or asks for votes, only after its log is on disk. Until
     // then, the messages that depend on this cannot be genuine.
-    let is_written = log.persisted == last;
-    let sound = match kind {
+    let is_persisted = log.persisted == last_index;
+    let is_valid = match kind {
         MsgAppend => may_lead && is_consecutive(message),
         MsgHeartbeat => {
-            if may_lead && message.term >= raft.term && message.commit > last {
+            if may_lead && message.term >= raft.term && message.commit > last_index {
                 return Admission::Claim;
             }
             may_lead
         }
-        MsgAppendResponse => message.reject || !this_term || message.index <= last,
+        MsgAppendResponse => message.reject || !is_current_term || message.index <= last_index,
         MsgHeartbeatResponse => true,
         MsgRequestVote | MsgRequestPreVote => message.log_term < message.term,
-        MsgRequestVoteResponse | MsgRequestPreVoteResponse => is_written,
-        MsgTimeoutNow => leads && is_written,
+        MsgRequestVoteResponse | MsgRequestPreVoteResponse => is_persisted,
+        MsgTimeoutNow => sender_is_leader && is_persisted,
         MsgReadIndex => {
             raft.state == StateRole::Leader
                 && raft.prs().get(sender).is_some()
                 && message.entries.len() == 1
-                && message.entries[0].data.len() <= MOST_CONTEXT
+                && message.entries[0].data.len() <= MAX_CONTEXT_BYTES
         }
-        MsgReadIndexResp => leads && message.entries.len() == 1,
+        MsgReadIndexResp => sender_is_leader && message.entries.len() == 1,
         // Proposals are made on the leader, and state transfers arrive through `restore`. The other
         // types are not sent between nodes.
         _ => false,
     };
-    if sound {
-        Admission::Take
+    if is_valid {
+        Admission::Accept
     } else {
         Admission::Refuse
     }
@@ -106,27 +106,35 @@ fn is_in_range(message: &Message) -> bool {
         message.reject_hint,
     ];
     // Nodes do not request a state transfer: the leader detects which follower needs one.
-    numbers.iter().all(|number| *number < MOST) && message.request_snapshot == 0
+    numbers.iter().all(|number| *number < MAX_TERM_OR_INDEX) && message.request_snapshot == 0
 }
 
 /// Whether a term is possible, and this node may adopt it if it is new.
-fn fits_term(raft: &Raft<LogView>, kind: MessageType, votes: bool, message: &Message) -> bool {
+fn is_acceptable_term(
+    raft: &Raft<LogView>,
+    kind: MessageType,
+    sender_is_voter: bool,
+    message: &Message,
+) -> bool {
     if kind == MessageType::MsgReadIndex {
         return message.term == 0;
     }
     // raft-rs treats a message without a term as a local one.
-    if message.term == 0 || !is_near(raft, message.term) {
+    if message.term == 0 || !is_plausible_term(raft, message.term) {
         return false;
     }
-    let leader_lives =
+    let has_live_leader =
         raft.leader_id != INVALID_ID && raft.election_elapsed < raft.election_timeout();
     // A request for a pre-vote does not change the term.
-    votes || message.term <= raft.term || kind == MessageType::MsgRequestPreVote || !leader_lives
+    sender_is_voter
+        || message.term <= raft.term
+        || kind == MessageType::MsgRequestPreVote
+        || !has_live_leader
 }
 
 /// Whether one message may raise the term to this value.
-pub fn is_near(raft: &Raft<LogView>, term: u64) -> bool {
-    term <= raft.term.saturating_add(MOST_TERMS)
+pub fn is_plausible_term(raft: &Raft<LogView>, term: u64) -> bool {
+    term <= raft.term.saturating_add(MAX_TERM_INCREASE)
 }
 
 /// Whether the entries of an append directly follow its index and each other, and their terms never
@@ -150,16 +158,16 @@ fn is_consecutive(message: &Message) -> bool {
 }
 
 /// Whether a state transfer has a possible log position, and members that the core accepts.
-pub fn is_possible(snapshot: &Snapshot, term: u64) -> bool {
+pub fn is_valid_snapshot(snapshot: &Snapshot, term: u64) -> bool {
     let metadata = snapshot.get_metadata();
     let conf = metadata.get_conf_state();
     let members = conf.voters.iter().chain(&conf.learners);
-    let different: HashSet<_> = members.clone().collect();
-    (1..MOST).contains(&metadata.index)
-        && (1..=term.min(MOST)).contains(&metadata.term)
+    let distinct_members: HashSet<_> = members.clone().collect();
+    (1..MAX_TERM_OR_INDEX).contains(&metadata.index)
+        && (1..=term.min(MAX_TERM_OR_INDEX)).contains(&metadata.term)
         && !conf.voters.is_empty()
-        && different.len() == members.count()
-        && !different.contains(&INVALID_ID)
+        && distinct_members.len() == members.count()
+        && !distinct_members.contains(&INVALID_ID)
         && conf.voters_outgoing.is_empty()
         && conf.learners_next.is_empty()
         && !conf.auto_leave

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 use twox_hash::XxHash3_128;
 
-use crate::rows::{number, KEY_BYTES};
+use crate::rows::{decode_big_endian, KEY_BYTES};
 
 /// The start of a record's key: database id and cluster id. The position follows.
 const CLUSTER_BYTES: usize = 6;
@@ -67,9 +67,12 @@ pub fn checksum_changes<'py>(
             if value.is_none() {
                 return Ok(0);
             }
-            Ok(hasher.hash(number(position), &[value.cast::<PyBytes>()?.as_bytes()]))
+            Ok(hasher.hash(
+                decode_big_endian(position),
+                &[value.cast::<PyBytes>()?.as_bytes()],
+            ))
         };
-        let change = changes.entry(number(cluster)).or_default();
+        let change = changes.entry(decode_big_endian(cluster)).or_default();
         *change = change.wrapping_add(hash(&value)?);
         // Batches of new records need no lookup.
         if !previous.is_empty() {

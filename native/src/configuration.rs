@@ -9,16 +9,16 @@ use raft::Raft;
 
 use crate::view::LogView;
 
-fn single(kind: ConfChangeType, node_id: u64) -> ConfChangeSingle {
-    let mut one = ConfChangeSingle {
+fn single_change(kind: ConfChangeType, node_id: u64) -> ConfChangeSingle {
+    let mut change = ConfChangeSingle {
         node_id,
         ..ConfChangeSingle::default()
     };
-    one.set_change_type(kind);
-    one
+    change.set_change_type(kind);
+    change
 }
 
-fn simple(change: ConfChangeSingle) -> ConfChangeV2 {
+fn simple_conf_change(change: ConfChangeSingle) -> ConfChangeV2 {
     ConfChangeV2 {
         changes: vec![change],
         ..ConfChangeV2::default()
@@ -27,7 +27,7 @@ fn simple(change: ConfChangeSingle) -> ConfChangeV2 {
 
 /// Returns the log entry for a change, or None if `kind` is unknown. The entry carries `data` for
 /// the caller.
-pub fn entry(kind: &str, node_id: u64, data: Vec<u8>) -> Option<Entry> {
+pub fn build_entry(kind: &str, node_id: u64, data: Vec<u8>) -> Option<Entry> {
     let kind = match kind {
         "add_learner" => ConfChangeType::AddLearnerNode,
         "promote" => ConfChangeType::AddNode,
@@ -35,7 +35,7 @@ pub fn entry(kind: &str, node_id: u64, data: Vec<u8>) -> Option<Entry> {
         _ => return None,
     };
     let mut entry = Entry {
-        data: simple(single(kind, node_id)).encode_to_vec(),
+        data: simple_conf_change(single_change(kind, node_id)).encode_to_vec(),
         context: data,
         ..Entry::default()
     };
@@ -45,29 +45,32 @@ pub fn entry(kind: &str, node_id: u64, data: Vec<u8>) -> Option<Entry> {
 
 /// Whether a membership change may be in progress, or the leader has not committed an entry of its
 /// own term yet.
-pub fn changing(raft: &Raft<LogView>) -> bool {
+pub fn is_change_pending(raft: &Raft<LogView>) -> bool {
     raft.has_pending_conf() || !raft.commit_to_current_term()
 }
 
 /// Returns the changes that lead from the current membership to another, in the order in which to
 /// apply them.
-pub fn steps(now: &ConfState, voters: &[u64], learners: &[u64]) -> Vec<ConfChangeV2> {
+pub fn plan_changes(current: &ConfState, voters: &[u64], learners: &[u64]) -> Vec<ConfChangeV2> {
     // Add voters first, so that there is always at least one.
     let missing = |from: &[u64], node: &u64| !from.contains(node);
     let mut changes = Vec::new();
-    for node in voters.iter().filter(|node| missing(&now.voters, node)) {
-        changes.push(single(ConfChangeType::AddNode, *node));
+    for node in voters.iter().filter(|node| missing(&current.voters, node)) {
+        changes.push(single_change(ConfChangeType::AddNode, *node));
     }
-    for node in learners.iter().filter(|node| missing(&now.learners, node)) {
-        changes.push(single(ConfChangeType::AddLearnerNode, *node));
+    for node in learners
+        .iter()
+        .filter(|node| missing(&current.learners, node))
+    {
+        changes.push(single_change(ConfChangeType::AddLearnerNode, *node));
     }
-    for node in now.voters.iter().chain(&now.learners) {
+    for node in current.voters.iter().chain(&current.learners) {
         if missing(voters, node) && missing(learners, node) {
-            changes.push(single(ConfChangeType::RemoveNode, *node));
+            changes.push(single_change(ConfChangeType::RemoveNode, *node));
         }
     }
-    if changes.len() < 2 || now.voters.is_empty() {
-        return changes.into_iter().map(simple).collect();
+    if changes.len() < 2 || current.voters.is_empty() {
+        return changes.into_iter().map(simple_conf_change).collect();
     }
     // A state transfer can require several changes at once. They use a joint configuration, so that
     // no entry is committed by the majority of an intermediate step.

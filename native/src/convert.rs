@@ -6,7 +6,7 @@ use pyo3::types::{PyBytes, PyList};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::StateRole;
 
-use crate::admission::is_possible;
+use crate::admission::is_valid_snapshot;
 
 pub type Messages = (Py<PyList>, Py<PyList>);
 
@@ -27,7 +27,7 @@ pub fn decode<M: prost::Message + Default>(bytes: &[u8]) -> PyResult<M> {
 }
 
 /// Returns `[(to, message)]`, and a separate list `[(to, index, message)]` for state transfers.
-pub fn messages(py: Python<'_>, sent: Vec<Message>) -> PyResult<Messages> {
+pub fn encode_messages(py: Python<'_>, sent: Vec<Message>) -> PyResult<Messages> {
     let plain = PyList::empty(py);
     let snapshots = PyList::empty(py);
     for message in sent {
@@ -43,7 +43,7 @@ pub fn messages(py: Python<'_>, sent: Vec<Message>) -> PyResult<Messages> {
 }
 
 /// Returns `[(index, term, encoded entry)]`.
-pub fn entries(py: Python<'_>, entries: &[Entry]) -> PyResult<Py<PyList>> {
+pub fn encode_entries(py: Python<'_>, entries: &[Entry]) -> PyResult<Py<PyList>> {
     let list = PyList::empty(py);
     for entry in entries {
         list.append((entry.index, entry.term, encode(py, entry)?))?;
@@ -52,7 +52,7 @@ pub fn entries(py: Python<'_>, entries: &[Entry]) -> PyResult<Py<PyList>> {
 }
 
 /// Returns the number of the role in quiesce.v1.NodeRole.
-pub fn role(role: StateRole) -> u8 {
+pub fn role_number(role: StateRole) -> u8 {
     match role {
         StateRole::Follower => 1,
         StateRole::Candidate | StateRole::PreCandidate => 2,
@@ -60,10 +60,10 @@ pub fn role(role: StateRole) -> u8 {
     }
 }
 
-pub fn snapshot_of(message: &[u8]) -> PyResult<Message> {
+pub fn decode_snapshot(message: &[u8]) -> PyResult<Message> {
     let message: Message = decode(message)?;
     if MessageType::from_i32(message.msg_type) != Some(MessageType::MsgSnapshot)
-        || !is_possible(message.get_snapshot(), message.term)
+        || !is_valid_snapshot(message.get_snapshot(), message.term)
     {
         return Err(PyValueError::new_err("the message carries no snapshot"));
     }
@@ -73,7 +73,7 @@ pub fn snapshot_of(message: &[u8]) -> PyResult<Message> {
 /// Returns (sender, index, term) of the state transfer in an encoded message.
 #[pyfunction]
 pub fn describe_snapshot(message: &[u8]) -> PyResult<(u64, u64, u64)> {
-    let message = snapshot_of(message)?;
+    let message = decode_snapshot(message)?;
     let metadata = message.get_snapshot().get_metadata();
     Ok((message.from, metadata.index, metadata.term))
 }
@@ -81,7 +81,7 @@ pub fn describe_snapshot(message: &[u8]) -> PyResult<(u64, u64, u64)> {
 /// Returns the voters and learners at the log position of the state transfer in an encoded message.
 #[pyfunction]
 pub fn snapshot_members(message: &[u8]) -> PyResult<Vec<u64>> {
-    let message = snapshot_of(message)?;
+    let message = decode_snapshot(message)?;
     let conf = message.get_snapshot().get_metadata().get_conf_state();
     Ok(conf.voters.iter().chain(&conf.learners).copied().collect())
 }

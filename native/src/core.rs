@@ -6,7 +6,7 @@ use pyo3::types::{PyBytes, PyList};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 
-use crate::admission::{admit, is_near, Admission};
+use crate::admission::{admit, is_plausible_term, Admission};
 use crate::configuration;
 use crate::convert;
 use crate::ready::{LightReady, Ready};
@@ -14,7 +14,7 @@ use crate::status::Status;
 use crate::view::LogView;
 
 /// The maximum size in bytes of the committed entries that raft-rs copies into one ready.
-const COMMITTED_BYTES: u64 = 16 << 20;
+const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 
 #[pyclass(module = "quiesce_core._native")]
 pub struct RaftCore {
@@ -22,12 +22,12 @@ pub struct RaftCore {
     /// The ready that was returned last, until `advance`.
     pending: Option<raft::Ready>,
     /// The index of the last membership change that `commit_first` has reported.
-    announced: u64,
+    announced_conf_index: u64,
     /// What `claim` returns.
     claim: Option<(u64, u64, u64)>,
 }
 
-fn failed(error: raft::Error) -> PyErr {
+fn to_py_error(error: raft::Error) -> PyErr {
     PyRuntimeError::new_err(error.to_string())
 }
 
@@ -66,7 +66,7 @@ impl RaftCore {
             // Merged appends have no size limit, but each message must fit the transport.
             batch_append: false,
             priority,
-            max_committed_size_per_ready: COMMITTED_BYTES,
+            max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..Config::default()
         };
         let mut state = HardState::default();
@@ -78,11 +78,11 @@ impl RaftCore {
             .collect::<PyResult<_>>()?;
         let view = LogView::new(state, conf, base, entries);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&config, view, &logger).map_err(failed)?;
+        let node = RawNode::new(&config, view, &logger).map_err(to_py_error)?;
         Ok(RaftCore {
             node,
             pending: None,
-            announced: 0,
+            announced_conf_index: 0,
             claim: None,
         })
     }
@@ -106,8 +106,8 @@ impl RaftCore {
                 let last = self.node.raft.raft_log.last_index();
                 self.claim = Some((sender, message.commit, last));
             }
-            let taken = admission == Admission::Take && self.accept(message).is_ok();
-            refused += usize::from(!taken);
+            let accepted = admission == Admission::Accept && self.accept(message).is_ok();
+            refused += usize::from(!accepted);
         }
         refused
     }
@@ -141,10 +141,10 @@ impl RaftCore {
         data: Vec<u8>,
     ) -> PyResult<Option<(u64, u64)>> {
         // raft-rs would replace a second change by an empty entry.
-        if configuration::changing(&self.node.raft) {
+        if configuration::is_change_pending(&self.node.raft) {
             return Ok(None);
         }
-        let entry = configuration::entry(kind, node_id, data)
+        let entry = configuration::build_entry(kind, node_id, data)
             .ok_or_else(|| PyValueError::new_err(format!("`{kind}` is no change")))?;
         self.append(vec![entry])
     }
@@ -156,10 +156,10 @@ impl RaftCore {
         if self.pending.is_some() {
             return Err(PyRuntimeError::new_err("a ready has not been advanced"));
         }
-        let now = self.node.raft.prs().conf().to_conf_state();
-        let steps = configuration::steps(&now, &voters, &learners);
+        let current = self.node.raft.prs().conf().to_conf_state();
+        let steps = configuration::plan_changes(&current, &voters, &learners);
         for step in &steps {
-            let conf = self.node.apply_conf_change(step).map_err(failed)?;
+            let conf = self.node.apply_conf_change(step).map_err(to_py_error)?;
             self.node.mut_store().set_conf_state(conf);
         }
         let raft = &mut self.node.raft;
@@ -179,7 +179,7 @@ impl RaftCore {
     }
 
     fn campaign(&mut self) -> PyResult<()> {
-        self.node.campaign().map_err(failed)
+        self.node.campaign().map_err(to_py_error)
     }
 
     /// Returns the next actions, or None. After a result, call `advance` before other methods.
@@ -246,13 +246,18 @@ impl RaftCore {
         }
         let list = PyList::empty(py);
         for entry in view.slice(low, high, Some(max_bytes)) {
-            let changes = entry.get_entry_type() != EntryType::EntryNormal;
-            let data = if changes {
+            let is_conf_change = entry.get_entry_type() != EntryType::EntryNormal;
+            let data = if is_conf_change {
                 entry.get_context()
             } else {
                 entry.get_data()
             };
-            list.append((entry.index, entry.term, PyBytes::new(py, data), changes))?;
+            list.append((
+                entry.index,
+                entry.term,
+                PyBytes::new(py, data),
+                is_conf_change,
+            ))?;
         }
         Ok(list.unbind())
     }
@@ -271,7 +276,7 @@ impl RaftCore {
         self.node
             .mut_store()
             .compact(index.min(applied))
-            .map_err(failed)
+            .map_err(to_py_error)
     }
 
     /// Sets the state transfer for followers that are too far behind. The nodes are the members at
@@ -298,9 +303,9 @@ impl RaftCore {
     /// The state is committed, so it is valid even if this node has reached a later term than the
     /// message.
     fn restore(&mut self, message: &[u8]) -> PyResult<()> {
-        let mut message = convert::snapshot_of(message)?;
+        let mut message = convert::decode_snapshot(message)?;
         let raft = &mut self.node.raft;
-        if message.term >= raft.term && is_near(raft, message.term) {
+        if message.term >= raft.term && is_plausible_term(raft, message.term) {
             // An error means that the sender is unknown, or that the message contains nothing new.
             let _ = self.node.step(message);
             return Ok(());
@@ -315,7 +320,7 @@ impl RaftCore {
     /// Returns and clears (follower, least index) of a state transfer that was needed but not
     /// available.
     fn snapshot_wanted(&self) -> Option<(u64, u64)> {
-        self.node.store().take_wanted()
+        self.node.store().take_snapshot_request()
     }
 
     fn report_unreachable(&mut self, node_id: u64) {
@@ -344,11 +349,11 @@ impl RaftCore {
     ///
     /// For reproducible runs. The number must be in [election_tick, 2 * election_tick).
     fn set_randomized_election_timeout(&mut self, ticks: usize) -> PyResult<()> {
-        let least = self.node.raft.election_timeout();
-        if ticks < least || ticks >= 2 * least {
+        let min_ticks = self.node.raft.election_timeout();
+        if ticks < min_ticks || ticks >= 2 * min_ticks {
             return Err(PyValueError::new_err(format!(
-                "{ticks} is not in [{least}, {})",
-                2 * least
+                "{ticks} is not in [{min_ticks}, {})",
+                2 * min_ticks
             )));
         }
         self.node.raft.set_randomized_election_timeout(ticks);
@@ -378,8 +383,8 @@ impl RaftCore {
         let committed = self.node.raft.raft_log.committed;
         if message.get_msg_type() == MessageType::MsgReadIndex {
             let raft = &mut self.node.raft;
-            let two = [raft.id, message.from].into_iter().collect();
-            if raft.prs().has_quorum(&two) {
+            let leader_and_follower = [raft.id, message.from].into_iter().collect();
+            if raft.prs().has_quorum(&leader_and_follower) {
                 // With this option, raft-rs answers without heartbeats.
                 raft.read_only.option = ReadOnlyOption::LeaseBased;
             }
@@ -406,7 +411,7 @@ impl RaftCore {
         match raft.step(message) {
             Ok(()) => Ok(Some((first, raft.term))),
             Err(raft::Error::ProposalDropped) => Ok(None),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(to_py_error(error)),
         }
     }
 
@@ -414,12 +419,12 @@ impl RaftCore {
     fn commit_first(&mut self) -> bool {
         let raft = &self.node.raft;
         let change = raft.pending_conf_index;
-        let found = raft.state == StateRole::Leader
-            && change > self.announced
+        let newly_committed = raft.state == StateRole::Leader
+            && change > self.announced_conf_index
             && raft.raft_log.committed >= change;
-        if found {
-            self.announced = change;
+        if newly_committed {
+            self.announced_conf_index = change;
         }
-        found
+        newly_committed
     }
 }

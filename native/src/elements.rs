@@ -10,7 +10,7 @@ use std::collections::HashMap;
 /// Marks a field whose value is a list of packed numbers.
 const PACKED: usize = usize::MAX;
 /// Protocol Buffers refuses messages with deeper nesting.
-const DEPTH: usize = 100;
+const MAX_DEPTH: usize = 100;
 
 /// The type of a message (the first item), and the types of all messages inside it.
 ///
@@ -23,7 +23,8 @@ pub struct MessageShape(Vec<HashMap<u32, usize>>);
 impl MessageShape {
     #[new]
     fn new(types: Vec<HashMap<u32, Option<usize>>>) -> Self {
-        let packed = |(field, found): (u32, Option<usize>)| (field, found.unwrap_or(PACKED));
+        let packed =
+            |(field, type_index): (u32, Option<usize>)| (field, type_index.unwrap_or(PACKED));
         MessageShape(
             types
                 .into_iter()
@@ -37,28 +38,34 @@ impl MessageShape {
     ///
     /// Counting stops at a damaged field, because a parser stops there, too.
     fn exceeds(&self, data: &[u8], most: usize) -> bool {
-        let mut left = most;
-        !self.take(0, data, &mut left, DEPTH)
+        let mut remaining = most;
+        !self.count_elements(0, data, &mut remaining, MAX_DEPTH)
     }
 }
 
 impl MessageShape {
-    /// Subtracts the number of elements in a message of type `place` from `left`. Returns false if
-    /// `left` is too small.
-    fn take(&self, place: usize, mut data: &[u8], left: &mut usize, depth: usize) -> bool {
-        let (Some(fields), 1..) = (self.0.get(place), depth) else {
+    /// Subtracts the number of elements in a message of type `type_index` from `remaining`. Returns false if
+    /// `remaining` is too small.
+    fn count_elements(
+        &self,
+        type_index: usize,
+        mut data: &[u8],
+        remaining: &mut usize,
+        depth: usize,
+    ) -> bool {
+        let (Some(fields), 1..) = (self.0.get(type_index), depth) else {
             return true;
         };
         while !data.is_empty() {
-            if *left == 0 {
+            if *remaining == 0 {
                 return false;
             }
-            *left -= 1;
-            let Ok((field, form)) = decode_key(&mut data) else {
+            *remaining -= 1;
+            let Ok((field, wire_type)) = decode_key(&mut data) else {
                 return true;
             };
-            if form != WireType::LengthDelimited {
-                if skip_field(form, field, &mut data, DecodeContext::default()).is_err() {
+            if wire_type != WireType::LengthDelimited {
+                if skip_field(wire_type, field, &mut data, DecodeContext::default()).is_err() {
                     return true;
                 }
                 continue;
@@ -77,11 +84,11 @@ impl MessageShape {
                 Some(&PACKED) => {
                     // The last byte of a number is below 128.
                     let numbers = value.iter().filter(|byte| **byte < 128).count();
-                    let fits = numbers <= *left;
-                    *left = left.saturating_sub(numbers);
+                    let fits = numbers <= *remaining;
+                    *remaining = remaining.saturating_sub(numbers);
                     fits
                 }
-                Some(&inner) => self.take(inner, value, left, depth - 1),
+                Some(&inner) => self.count_elements(inner, value, remaining, depth - 1),
             };
             if !fits {
                 return false;

@@ -10,7 +10,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 
 use crate::json::{
-    after, after_number, after_object, after_space, after_string, after_value, integer as digits,
+    integer as parse_digits, skip_byte, skip_number, skip_object, skip_space, skip_string,
+    skip_value,
 };
 use crate::record::{DOCUMENT, HEADER_BYTES};
 use crate::rows::{Rows, KEY_BYTES};
@@ -20,12 +21,12 @@ const VALUE: u8 = 2;
 /// `IndexField.By`
 const BY_ITEM: i32 = 2;
 /// Most keys fit into this.
-const USUAL_BYTES: usize = 64;
+const TYPICAL_KEY_BYTES: usize = 64;
 const MAX_KEY_BYTES: usize = 16_384;
 /// So many keys of the maximum size are within every limit of a record.
 const MAX_KEYS: usize = 1_000;
 /// Below the limit of the store.
-const DEEPEST: usize = 100;
+const MAX_DEPTH: usize = 100;
 /// Integers with more digits may not fit 64 bits.
 const INTEGER_DIGITS: usize = 18;
 const MAX_CLUSTER_ID: u64 = 32_767;
@@ -76,17 +77,17 @@ pub fn index_keys<'py>(
     let rows = Rows::new(rows, if least.is_some() { "prev" } else { "next" })?;
     let empty = PyBytes::new(py, b"");
     let (mut count, mut bytes) = (0, 0);
-    while let Some((key, value)) = rows.any()? {
+    while let Some((key, value)) = rows.current_key_value()? {
         if least.is_some_and(|least| key.as_bytes() < least) {
             break;
         }
         let id = || PyBytes::new(py, key.as_bytes().get(4..).unwrap_or_default());
-        let holder = if plan.unique { id() } else { empty.clone() };
+        let entry_value = if plan.unique { id() } else { empty.clone() };
         let mut add = |key: Bound<'py, PyBytes>| {
             bytes += key.as_bytes().len();
-            entries.append((key, &holder))
+            entries.append((key, &entry_value))
         };
-        match plan.keys(key.as_bytes(), value.as_bytes()) {
+        match plan.build_keys(key.as_bytes(), value.as_bytes()) {
             Some(keys) => keys.iter().try_for_each(|key| add(PyBytes::new(py, key)))?,
             None => {
                 let keys = reference.call1((&key, &value))?.extract::<Vec<_>>()?;
@@ -105,25 +106,28 @@ pub fn index_keys<'py>(
 
 impl IndexPlan {
     /// Returns the keys of a record, without duplicates. None: the record is not plain.
-    fn keys(&self, key: &[u8], value: &[u8]) -> Option<Vec<Vec<u8>>> {
+    fn build_keys(&self, key: &[u8], value: &[u8]) -> Option<Vec<Vec<u8>>> {
         let (header, body) = value.split_at_checked(HEADER_BYTES)?;
         if key.len() != KEY_BYTES || header[4] != DOCUMENT {
             return None;
         }
-        let values = self.values(body)?;
-        let mut start = Vec::with_capacity(USUAL_BYTES);
+        let values = self.find_value_offsets(body)?;
+        let mut start = Vec::with_capacity(TYPICAL_KEY_BYTES);
         start.extend(&self.prefix);
         let mut keys = vec![start];
-        for (place, field) in self.fields.iter().enumerate() {
-            let value = values[place].get().map_or(&b"null"[..], |at| &body[at..]);
-            if value[0] == b'n' && self.skips_null[place] {
+        for (field_index, field) in self.fields.iter().enumerate() {
+            let value = values[field_index]
+                .get()
+                .map_or(&b"null"[..], |at| &body[at..]);
+            if value[0] == b'n' && self.skips_null[field_index] {
                 keys.clear();
-            } else if value[0] == b'n' || self.by[place] < BY_ITEM {
+            } else if value[0] == b'n' || self.by[field_index] < BY_ITEM {
                 for key in &mut keys {
                     field.encode(value, key)?;
                 }
-            } else if self.by[place] == BY_ITEM {
-                keys = field.product(&keys, &items(value, self.skips_null[place])?)?;
+            } else if self.by[field_index] == BY_ITEM {
+                keys = field
+                    .cross_product(&keys, &split_items(value, self.skips_null[field_index])?)?;
             } else {
                 return None;
             }
@@ -140,26 +144,27 @@ impl IndexPlan {
             keys.retain(|key| seen.insert(key.clone()));
         }
         if !self.unique {
-            keys.iter_mut().for_each(|found| found.extend(&key[4..]));
+            keys.iter_mut()
+                .for_each(|index_key| index_key.extend(&key[4..]));
         }
         Some(keys)
     }
 
     /// Returns where the value of each field begins in a body.
-    fn values(&self, body: &[u8]) -> Option<Vec<Cell<Option<usize>>>> {
-        let found = vec![Cell::new(None); self.names.len()];
-        let takes = |quoted: &[u8], value: &[u8]| {
+    fn find_value_offsets(&self, body: &[u8]) -> Option<Vec<Cell<Option<usize>>>> {
+        let offsets = vec![Cell::new(None); self.names.len()];
+        let visit_field = |quoted: &[u8], value: &[u8]| {
             let name = &quoted[1..quoted.len() - 1];
-            for (wanted, place) in self.names.iter().zip(&found) {
-                if wanted.as_bytes() == name {
-                    place.set(Some(body.len() - value.len()));
+            for (field_name, offset) in self.names.iter().zip(&offsets) {
+                if field_name.as_bytes() == name {
+                    offset.set(Some(body.len() - value.len()));
                 }
             }
             // A name with an escape could be one of the fields.
             !name.contains(&b'\\')
         };
-        let end = after_object(body, after_space(body, 0), DEEPEST, &takes)?;
-        (after_space(body, end) == body.len()).then_some(found)
+        let end = skip_object(body, skip_space(body, 0), MAX_DEPTH, &visit_field)?;
+        (skip_space(body, end) == body.len()).then_some(offsets)
     }
 }
 
@@ -171,24 +176,24 @@ impl KeyField {
             (b'n', _) => {}
             (b't' | b'f', "BOOLEAN") => key.push(u8::from(data[0] == b't')),
             (b't' | b'f', "ANY") => key.push(0x10 + u8::from(data[0] == b't')),
-            (b'"', "LINK") => key.extend(link(text(data)?)?),
-            (b'"', "STRING") => self.encode_text(text(data)?, key)?,
+            (b'"', "LINK") => key.extend(encode_link(parse_plain_string(data)?)?),
+            (b'"', "STRING") => self.encode_text(parse_plain_string(data)?, key)?,
             (b'"', "ANY") => {
                 key.push(0x30);
-                self.encode_text(text(data)?, key)?;
+                self.encode_text(parse_plain_string(data)?, key)?;
             }
             (b'-' | b'0'..=b'9', key_type) => {
-                let number = std::str::from_utf8(&data[..after_number(data, 0)?]).ok()?;
+                let number = std::str::from_utf8(&data[..skip_number(data, 0)?]).ok()?;
                 match key_type {
-                    "BYTE" => key.extend(integer(number, 8)?),
-                    "SHORT" => key.extend(integer(number, 16)?),
-                    "INTEGER" => key.extend(integer(number, 32)?),
-                    "LONG" | "DATE" | "DATETIME" => key.extend(integer(number, 64)?),
-                    "FLOAT" | "DOUBLE" => key.extend(float(number)?),
-                    "DECIMAL" => decimal(number, key)?,
+                    "BYTE" => key.extend(encode_integer(number, 8)?),
+                    "SHORT" => key.extend(encode_integer(number, 16)?),
+                    "INTEGER" => key.extend(encode_integer(number, 32)?),
+                    "LONG" | "DATE" | "DATETIME" => key.extend(encode_integer(number, 64)?),
+                    "FLOAT" | "DOUBLE" => key.extend(encode_float(number)?),
+                    "DECIMAL" => encode_decimal(number, key)?,
                     "ANY" => {
                         key.push(0x20);
-                        decimal(number, key)?;
+                        encode_decimal(number, key)?;
                     }
                     _ => return None,
                 }
@@ -199,19 +204,19 @@ impl KeyField {
     }
 
     /// Returns each key with each item of a list.
-    fn product(&self, keys: &[Vec<u8>], items: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
+    fn cross_product(&self, keys: &[Vec<u8>], items: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
         if keys.len() * items.len() > MAX_KEYS {
             return None;
         }
         let pairs = keys
             .iter()
             .flat_map(|key| items.iter().map(move |item| (key, item)));
-        let longer = pairs.map(|(key, item)| {
+        let extended_keys = pairs.map(|(key, item)| {
             let mut key = key.clone();
             self.encode(item, &mut key)?;
             Some(key)
         });
-        longer.collect()
+        extended_keys.collect()
     }
 
     fn encode_text(&self, text: &[u8], key: &mut Vec<u8>) -> Option<()> {
@@ -233,33 +238,33 @@ impl KeyField {
 }
 
 /// Returns the data from each item of a list on.
-fn items(list: &[u8], skips_null: bool) -> Option<Vec<&[u8]>> {
+fn split_items(list: &[u8], skips_null: bool) -> Option<Vec<&[u8]>> {
     let mut items = Vec::new();
-    let mut at = after(list, 0, b'[')?;
-    while after(list, at, b']').is_none() {
-        at = after_space(list, at);
+    let mut at = skip_byte(list, 0, b'[')?;
+    while skip_byte(list, at, b']').is_none() {
+        at = skip_space(list, at);
         if list[at] != b'n' || !skips_null {
             items.push(&list[at..]);
         }
-        at = after_value(list, at, 0)?;
-        at = after(list, at, b',').unwrap_or(at);
+        at = skip_value(list, at, 0)?;
+        at = skip_byte(list, at, b',').unwrap_or(at);
     }
     Some(items)
 }
 
 /// Returns the content of the string at the start of `data`, if it has no escapes.
-fn text(data: &[u8]) -> Option<&[u8]> {
-    let text = &data[1..after_string(data, 0)? - 1];
+fn parse_plain_string(data: &[u8]) -> Option<&[u8]> {
+    let text = &data[1..skip_string(data, 0)? - 1];
     (!text.contains(&b'\\')).then_some(text)
 }
 
-fn link(text: &[u8]) -> Option<[u8; 10]> {
+fn encode_link(text: &[u8]) -> Option<[u8; 10]> {
     let (cluster, position) = std::str::from_utf8(text)
         .ok()?
         .strip_prefix('#')?
         .split_once(':')?;
-    let cluster = digits(cluster.as_bytes(), 5)?;
-    let position = digits(position.as_bytes(), 19)?;
+    let cluster = parse_digits(cluster.as_bytes(), 5)?;
+    let position = parse_digits(position.as_bytes(), 19)?;
     if cluster > MAX_CLUSTER_ID || position >= SIGN {
         return None;
     }
@@ -269,16 +274,16 @@ fn link(text: &[u8]) -> Option<[u8; 10]> {
     Some(out)
 }
 
-fn integer(number: &str, bits: u32) -> Option<[u8; 8]> {
+fn encode_integer(number: &str, bits: u32) -> Option<[u8; 8]> {
     if number.len() > INTEGER_DIGITS {
         return None;
     }
     let value: i64 = number.parse().ok()?;
-    let beyond = value >> (bits - 1);
-    (beyond == 0 || beyond == -1).then(|| (value as u64 ^ SIGN).to_be_bytes())
+    let high_bits = value >> (bits - 1);
+    (high_bits == 0 || high_bits == -1).then(|| (value as u64 ^ SIGN).to_be_bytes())
 }
 
-fn float(number: &str) -> Option<[u8; 8]> {
+fn encode_float(number: &str) -> Option<[u8; 8]> {
     // Adding zero turns -0.0 into 0.0.
     let value = number.parse::<f64>().ok()? + 0.0;
     let bits = value.to_bits();
@@ -286,7 +291,7 @@ fn float(number: &str) -> Option<[u8; 8]> {
     value.is_finite().then(|| sorted.to_be_bytes())
 }
 
-fn decimal(number: &str, out: &mut Vec<u8>) -> Option<()> {
+fn encode_decimal(number: &str, out: &mut Vec<u8>) -> Option<()> {
     let (digits, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let (negative, whole) = whole

@@ -8,7 +8,7 @@
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind, Look};
 
 /// The limit on recursion, here and in all code that walks the tree.
-const MOST_LEVELS: usize = 100;
+const MAX_DEPTH: usize = 100;
 const LINE_ENDS: &str = r"[\n\r\x{85}\x{2028}\x{2029}]";
 
 pub enum Node {
@@ -28,13 +28,13 @@ pub struct Syntax {
 }
 
 /// A part of the pattern, with the information that `$` needs.
-struct Part {
+struct Fragment {
     node: Node,
     /// Whether the part contains `$` or `\Z`. In Java, a last line break may follow them. Here,
     /// nothing may follow.
     ends: bool,
     /// Whether the part can match a character.
-    takes: bool,
+    consumes_input: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -47,7 +47,7 @@ struct Flags {
 struct Parser {
     text: Vec<char>,
     at: usize,
-    level: usize,
+    depth: usize,
     words: bool,
     flags: Flags,
     sets: Vec<ClassUnicode>,
@@ -59,17 +59,17 @@ pub fn parse(text: &str) -> Parsed<Syntax> {
     let mut parser = Parser {
         text: text.chars().collect(),
         at: 0,
-        level: 0,
+        depth: 0,
         words: false,
         flags: Flags::default(),
         sets: Vec::new(),
     };
-    let part = parser.alternation()?;
+    let fragment = parser.parse_alternation()?;
     if parser.peek().is_some() {
         return Err("a `)` closes no group".into());
     }
     Ok(Syntax {
-        root: part.node,
+        root: fragment.node,
         sets: parser.sets,
         words: parser.words,
     })
@@ -81,61 +81,61 @@ impl Parser {
     }
 
     fn next(&mut self) -> Parsed<char> {
-        let found = self.peek().ok_or("it ends too early")?;
+        let ch = self.peek().ok_or("it ends too early")?;
         self.at += 1;
-        Ok(found)
+        Ok(ch)
     }
 
-    fn take(&mut self, text: &str) -> bool {
-        let found = text
+    fn consume(&mut self, text: &str) -> bool {
+        let matched = text
             .chars()
             .eq(self.text[self.at..].iter().copied().take(text.len()));
-        if found {
+        if matched {
             self.at += text.len();
         }
-        found
+        matched
     }
 
-    fn until(&mut self, end: char) -> Parsed<String> {
-        let mut found = String::new();
+    fn read_until(&mut self, end: char) -> Parsed<String> {
+        let mut text = String::new();
         loop {
             match self.next()? {
-                one if one == end => return Ok(found),
-                one => found.push(one),
+                ch if ch == end => return Ok(text),
+                ch => text.push(ch),
             }
         }
     }
 
-    fn set(&mut self, set: ClassUnicode) -> Part {
-        let place = self.sets.iter().position(|known| *known == set);
-        let place = place.unwrap_or_else(|| {
+    fn intern_set(&mut self, set: ClassUnicode) -> Fragment {
+        let index = self.sets.iter().position(|known| *known == set);
+        let index = index.unwrap_or_else(|| {
             self.sets.push(set);
             self.sets.len() - 1
         });
-        Part {
-            node: Node::Set(place),
+        Fragment {
+            node: Node::Set(index),
             ends: false,
-            takes: true,
+            consumes_input: true,
         }
     }
 
-    fn character(&mut self, one: char) -> Part {
-        let set = self.folded(one, one);
-        self.set(set)
+    fn literal(&mut self, ch: char) -> Fragment {
+        let set = self.case_folded_range(ch, ch);
+        self.intern_set(set)
     }
 
     /// Returns a range of characters, with both cases if the flags require it.
-    fn folded(&self, first: char, last: char) -> ClassUnicode {
+    fn case_folded_range(&self, first: char, last: char) -> ClassUnicode {
         let mut set = ClassUnicode::new([ClassUnicodeRange::new(first, last)]);
         if self.flags.ignore_case && self.flags.unicode_case {
             set.case_fold_simple();
         } else if self.flags.ignore_case {
             for (from, to) in [('A', 'a'), ('a', 'A')] {
                 let letters = ClassUnicodeRange::new(from, (from as u8 + 25) as char);
-                let mut found = ClassUnicode::new([letters]);
-                found.intersect(&set);
-                let other = |one: char| (one as u8 - from as u8 + to as u8) as char;
-                let moved = found
+                let mut matched_letters = ClassUnicode::new([letters]);
+                matched_letters.intersect(&set);
+                let other = |ch: char| (ch as u8 - from as u8 + to as u8) as char;
+                let moved = matched_letters
                     .iter()
                     .map(|range| ClassUnicodeRange::new(other(range.start()), other(range.end())));
                 set.union(&ClassUnicode::new(moved.collect::<Vec<_>>()));
@@ -144,67 +144,67 @@ impl Parser {
         set
     }
 
-    fn alternation(&mut self) -> Parsed<Part> {
-        let mut branches = vec![self.concat()?];
-        while self.take("|") {
-            branches.push(self.concat()?);
+    fn parse_alternation(&mut self) -> Parsed<Fragment> {
+        let mut branches = vec![self.parse_concat()?];
+        while self.consume("|") {
+            branches.push(self.parse_concat()?);
         }
         if branches.len() == 1 {
             return Ok(branches.remove(0));
         }
-        Ok(Part {
-            ends: branches.iter().any(|part| part.ends),
-            takes: branches.iter().any(|part| part.takes),
-            node: Node::Alternation(branches.into_iter().map(|part| part.node).collect()),
+        Ok(Fragment {
+            ends: branches.iter().any(|fragment| fragment.ends),
+            consumes_input: branches.iter().any(|fragment| fragment.consumes_input),
+            node: Node::Alternation(branches.into_iter().map(|fragment| fragment.node).collect()),
         })
     }
 
-    fn concat(&mut self) -> Parsed<Part> {
-        let (mut nodes, mut ends, mut takes) = (Vec::new(), false, false);
-        while let Some(one) = self.peek() {
-            if one == '|' || one == ')' {
+    fn parse_concat(&mut self) -> Parsed<Fragment> {
+        let (mut nodes, mut ends, mut consumes_input) = (Vec::new(), false, false);
+        while let Some(ch) = self.peek() {
+            if ch == '|' || ch == ')' {
                 break;
             }
-            for part in self.items()? {
-                if ends && part.takes {
+            for fragment in self.parse_items()? {
+                if ends && fragment.consumes_input {
                     return Err("only the end of the pattern may follow `$` or `\\Z`".into());
                 }
-                ends |= part.ends;
-                takes |= part.takes;
-                nodes.push(part.node);
+                ends |= fragment.ends;
+                consumes_input |= fragment.consumes_input;
+                nodes.push(fragment.node);
             }
         }
-        Ok(Part {
+        Ok(Fragment {
             node: Node::Concat(nodes),
             ends,
-            takes,
+            consumes_input,
         })
     }
 
     /// Returns the next item with its quantifier. A quotation returns several items, and inline
     /// flags return none.
-    fn items(&mut self) -> Parsed<Vec<Part>> {
+    fn parse_items(&mut self) -> Parsed<Vec<Fragment>> {
         let mut items = Vec::new();
-        if self.take("\\Q") {
-            while self.peek().is_some() && !self.take("\\E") {
-                let one = self.next()?;
-                items.push(self.character(one));
+        if self.consume("\\Q") {
+            while self.peek().is_some() && !self.consume("\\E") {
+                let ch = self.next()?;
+                items.push(self.literal(ch));
             }
-        } else if let Some(item) = self.item()? {
+        } else if let Some(item) = self.parse_item()? {
             items.push(item);
         }
         if let Some(last) = items.pop() {
-            items.push(self.repeated(last)?);
+            items.push(self.parse_quantifier(last)?);
         }
         Ok(items)
     }
 
-    fn item(&mut self) -> Parsed<Option<Part>> {
+    fn parse_item(&mut self) -> Parsed<Option<Fragment>> {
         Ok(Some(match self.next()? {
-            '(' => return self.group(),
+            '(' => return self.parse_group(),
             '[' => {
-                let set = self.class()?;
-                self.set(set)
+                let set = self.parse_bracket_class()?;
+                self.intern_set(set)
             }
             '.' => {
                 let line_ends = if self.flags.dot_all {
@@ -212,31 +212,31 @@ impl Parser {
                 } else {
                     LINE_ENDS
                 };
-                let mut set = class_of(line_ends)?;
+                let mut set = parse_class(line_ends)?;
                 set.negate();
-                self.set(set)
+                self.intern_set(set)
             }
             '^' => look(Look::Start),
             '$' => end(),
-            '\\' => self.escape()?,
-            one @ ('*' | '+' | '?' | '{') => {
-                return Err(format!("there is nothing that `{one}` could repeat"))
+            '\\' => self.parse_escape()?,
+            ch @ ('*' | '+' | '?' | '{') => {
+                return Err(format!("there is nothing that `{ch}` could repeat"))
             }
-            one => self.character(one),
+            ch => self.literal(ch),
         }))
     }
 
-    fn escape(&mut self) -> Parsed<Part> {
-        let Some(one) = self.peek() else {
+    fn parse_escape(&mut self) -> Parsed<Fragment> {
+        let Some(ch) = self.peek() else {
             return Err("it ends with a single `\\`".into());
         };
-        let found = match one {
+        let assertion = match ch {
             'A' => look(Look::Start),
             'z' => look(Look::End),
             'Z' => end(),
             'b' | 'B' => {
                 self.words = true;
-                look(if one == 'b' {
+                look(if ch == 'b' {
                     Look::WordAscii
                 } else {
                     Look::WordAsciiNegate
@@ -244,23 +244,23 @@ impl Parser {
             }
             '1'..='9' | 'k' => return Err("back references are not supported".into()),
             _ => {
-                if let Some(set) = self.escaped_set()? {
-                    return Ok(self.set(set));
+                if let Some(set) = self.parse_escaped_set()? {
+                    return Ok(self.intern_set(set));
                 }
-                let one = self.escaped_character()?;
-                return Ok(self.character(one));
+                let ch = self.parse_escaped_character()?;
+                return Ok(self.literal(ch));
             }
         };
         self.at += 1;
-        Ok(found)
+        Ok(assertion)
     }
 
     /// Reads an escape for a set of characters, after the `\`.
-    fn escaped_set(&mut self) -> Parsed<Option<ClassUnicode>> {
-        let Some(one) = self.peek() else {
+    fn parse_escaped_set(&mut self) -> Parsed<Option<ClassUnicode>> {
+        let Some(ch) = self.peek() else {
             return Ok(None);
         };
-        let found = match one.to_ascii_lowercase() {
+        let class_text = match ch.to_ascii_lowercase() {
             'd' => "[0-9]",
             'w' => "[a-zA-Z_0-9]",
             's' => r"[ \t\n\x0B\f\r]",
@@ -268,19 +268,22 @@ impl Parser {
             'v' => r"[\n\x0B\f\r\x{85}\x{2028}\x{2029}]",
             'p' => {
                 self.at += 1;
-                let set = self.property()?;
-                return Ok(Some(negated(set, one == 'P')));
+                let set = self.parse_property()?;
+                return Ok(Some(negated(set, ch == 'P')));
             }
             _ => return Ok(None),
         };
         self.at += 1;
-        Ok(Some(negated(class_of(found)?, one.is_ascii_uppercase())))
+        Ok(Some(negated(
+            parse_class(class_text)?,
+            ch.is_ascii_uppercase(),
+        )))
     }
 
-    fn property(&mut self) -> Parsed<ClassUnicode> {
+    fn parse_property(&mut self) -> Parsed<ClassUnicode> {
         let name = match self.next()? {
-            '{' => self.until('}')?,
-            one => one.to_string(),
+            '{' => self.read_until('}')?,
+            ch => ch.to_string(),
         };
         let cased = [
             "lower",
@@ -318,12 +321,12 @@ impl Parser {
             _ => "",
         };
         if !posix.is_empty() {
-            return class_of(posix);
+            return parse_class(posix);
         }
         let category = |name: &str| {
             let mut letters = name.chars();
-            letters.next().is_some_and(|one| "LMNZCPS".contains(one))
-                && letters.next().is_none_or(|one| one.is_ascii_lowercase())
+            letters.next().is_some_and(|ch| "LMNZCPS".contains(ch))
+                && letters.next().is_none_or(|ch| ch.is_ascii_lowercase())
                 && letters.next().is_none()
         };
         let unicode = match (name.strip_prefix("Is"), name.split_once('=')) {
@@ -335,17 +338,17 @@ impl Parser {
         };
         let plain = unicode
             .chars()
-            .all(|one| one.is_ascii_alphanumeric() || "_= -".contains(one));
-        let found = if plain {
-            class_of(&format!("\\p{{{unicode}}}")).ok()
+            .all(|ch| ch.is_ascii_alphanumeric() || "_= -".contains(ch));
+        let set = if plain {
+            parse_class(&format!("\\p{{{unicode}}}")).ok()
         } else {
             None
         };
-        found.ok_or_else(|| format!("the character property `{name}` is not supported"))
+        set.ok_or_else(|| format!("the character property `{name}` is not supported"))
     }
 
     /// Reads an escape for one character, after the `\`.
-    fn escaped_character(&mut self) -> Parsed<char> {
+    fn parse_escaped_character(&mut self) -> Parsed<char> {
         Ok(match self.next()? {
             't' => '\t',
             'n' => '\n',
@@ -353,32 +356,32 @@ impl Parser {
             'f' => '\x0C',
             'a' => '\x07',
             'e' => '\x1B',
-            '0' => self.octal()?,
-            'x' if self.take("{") => {
-                let digits = self.until('}')?;
-                code_point(&digits, 16)?
+            '0' => self.parse_octal()?,
+            'x' if self.consume("{") => {
+                let digits = self.read_until('}')?;
+                parse_code_point(&digits, 16)?
             }
-            'x' => self.hexadecimal(2)?,
-            'u' => self.hexadecimal(4)?,
+            'x' => self.parse_hexadecimal(2)?,
+            'u' => self.parse_hexadecimal(4)?,
             'c' => char::from_u32(self.next()? as u32 ^ 64).ok_or("`\\c` needs a letter")?,
-            one if one.is_ascii_alphabetic() => return Err(format!("`\\{one}` is not supported")),
-            one => one,
+            ch if ch.is_ascii_alphabetic() => return Err(format!("`\\{ch}` is not supported")),
+            ch => ch,
         })
     }
 
-    fn octal(&mut self) -> Parsed<char> {
+    fn parse_octal(&mut self) -> Parsed<char> {
         let mut digits = String::new();
-        while let Some(one @ '0'..='7') = self.peek() {
+        while let Some(ch @ '0'..='7') = self.peek() {
             if digits.len() == 3 || (digits.len() == 2 && digits.as_str() > "37") {
                 break;
             }
-            digits.push(one);
+            digits.push(ch);
             self.at += 1;
         }
-        code_point(&digits, 8)
+        parse_code_point(&digits, 8)
     }
 
-    fn hexadecimal(&mut self, count: usize) -> Parsed<char> {
+    fn parse_hexadecimal(&mut self, count: usize) -> Parsed<char> {
         let digits = |parser: &mut Self| {
             (0..count)
                 .map(|_| parser.next())
@@ -387,7 +390,7 @@ impl Parser {
         let first = digits(self)?;
         match u32::from_str_radix(&first, 16) {
             // A surrogate pair: a character above U+FFFF in two halves.
-            Ok(high @ 0xD800..=0xDBFF) if self.take("\\u") => {
+            Ok(high @ 0xD800..=0xDBFF) if self.consume("\\u") => {
                 match u32::from_str_radix(&digits(self)?, 16) {
                     Ok(low @ 0xDC00..=0xDFFF) => {
                         char::from_u32(0x10000 + ((high - 0xD800) << 10) + (low - 0xDC00))
@@ -396,25 +399,23 @@ impl Parser {
                     _ => Err(format!("`\\u{first}` is half a character")),
                 }
             }
-            _ => code_point(&first, 16),
+            _ => parse_code_point(&first, 16),
         }
     }
 
-    fn enter(&mut self) -> Parsed<()> {
-        self.level += 1;
-        if self.level > MOST_LEVELS {
-            return Err(format!(
-                "its groups are nested more than {MOST_LEVELS} deep"
-            ));
+    fn enter_nesting(&mut self) -> Parsed<()> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(format!("its groups are nested more than {MAX_DEPTH} deep"));
         }
         Ok(())
     }
 
     /// Reads a group after its `(`. Returns None for flags without a group of their own.
-    fn group(&mut self) -> Parsed<Option<Part>> {
-        self.enter()?;
-        let outside = self.flags;
-        if self.take("?") {
+    fn parse_group(&mut self) -> Parsed<Option<Fragment>> {
+        self.enter_nesting()?;
+        let outer_flags = self.flags;
+        if self.consume("?") {
             match self.next()? {
                 ':' => {}
                 '=' | '!' => return Err("look-ahead is not supported".into()),
@@ -423,29 +424,29 @@ impl Parser {
                     return Err("look-behind is not supported".into())
                 }
                 '<' => {
-                    let name = self.until('>')?;
-                    let proper = name.starts_with(|one: char| one.is_ascii_alphabetic())
-                        && name.chars().all(|one| one.is_ascii_alphanumeric());
-                    if !proper {
+                    let name = self.read_until('>')?;
+                    let is_valid = name.starts_with(|ch: char| ch.is_ascii_alphabetic())
+                        && name.chars().all(|ch| ch.is_ascii_alphanumeric());
+                    if !is_valid {
                         return Err(format!("`{name}` is not a name for a group"));
                     }
                 }
                 _ => {
                     self.at -= 1;
                     if self.set_flags()? {
-                        self.level -= 1;
+                        self.depth -= 1;
                         return Ok(None);
                     }
                 }
             }
         }
-        let part = self.alternation()?;
-        if !self.take(")") {
+        let fragment = self.parse_alternation()?;
+        if !self.consume(")") {
             return Err("a group is not closed".into());
         }
-        self.flags = outside;
-        self.level -= 1;
-        Ok(Some(part))
+        self.flags = outer_flags;
+        self.depth -= 1;
+        Ok(Some(fragment))
     }
 
     /// Reads flags. Returns true if they have no group of their own, and so apply until the
@@ -460,19 +461,19 @@ impl Parser {
                 '-' if on => on = false,
                 ')' => return Ok(true),
                 ':' => return Ok(false),
-                one => return Err(format!("the flag `{one}` is not supported")),
+                ch => return Err(format!("the flag `{ch}` is not supported")),
             }
         }
     }
 
-    fn repeated(&mut self, part: Part) -> Parsed<Part> {
-        let (least, most) = match self.peek() {
+    fn parse_quantifier(&mut self, fragment: Fragment) -> Parsed<Fragment> {
+        let (min, max) = match self.peek() {
             Some('*') => (0, None),
             Some('+') => (1, None),
             Some('?') => (0, Some(1)),
             Some('{') => {
                 self.at += 1;
-                let text = self.until('}')?;
+                let text = self.read_until('}')?;
                 let number = |text: &str| match text.parse::<u32>() {
                     Ok(number) if !text.starts_with('+') => Ok(number),
                     _ => Err(format!("`{{{text}}}` is not a number of repetitions")),
@@ -481,14 +482,14 @@ impl Parser {
                 self.at -= 1;
                 match text.split_once(',') {
                     None => (number(&text)?, Some(number(&text)?)),
-                    Some((least, "")) => (number(least)?, None),
-                    Some((least, most)) => (number(least)?, Some(number(most)?)),
+                    Some((min, "")) => (number(min)?, None),
+                    Some((min, max)) => (number(min)?, Some(number(max)?)),
                 }
             }
-            _ => return Ok(part),
+            _ => return Ok(fragment),
         };
         self.at += 1;
-        if most.is_some_and(|most| most < least) {
+        if max.is_some_and(|max| max < min) {
             return Err("a repetition has its greater number first".into());
         }
         match self.peek() {
@@ -498,23 +499,23 @@ impl Parser {
             Some('?') => self.at += 1,
             _ => {}
         }
-        if let Some(one @ ('*' | '+' | '?' | '{')) = self.peek() {
-            return Err(format!("there is nothing that `{one}` could repeat"));
+        if let Some(ch @ ('*' | '+' | '?' | '{')) = self.peek() {
+            return Err(format!("there is nothing that `{ch}` could repeat"));
         }
-        if part.ends && part.takes && most != Some(1) {
+        if fragment.ends && fragment.consumes_input && max != Some(1) {
             return Err("a group with `$` or `\\Z` cannot be repeated".into());
         }
-        Ok(Part {
-            node: Node::Repeat(Box::new(part.node), least, most),
-            ..part
+        Ok(Fragment {
+            node: Node::Repeat(Box::new(fragment.node), min, max),
+            ..fragment
         })
     }
 
     /// Reads a class in brackets, after its `[`.
-    fn class(&mut self) -> Parsed<ClassUnicode> {
-        self.enter()?;
-        let negate = self.take("^");
-        let mut found = ClassUnicode::empty();
+    fn parse_bracket_class(&mut self) -> Parsed<ClassUnicode> {
+        self.enter_nesting()?;
+        let negate = self.consume("^");
+        let mut set = ClassUnicode::empty();
         let mut empty = true;
         // Java up to 8 and later versions negate different parts of such classes.
         let plain = |negate: bool| match negate {
@@ -528,7 +529,7 @@ impl Parser {
                 ']' if !empty => break,
                 '[' => {
                     plain(negate)?;
-                    found.union(&self.class()?);
+                    set.union(&self.parse_bracket_class()?);
                 }
                 '&' if self.peek() == Some('&') => {
                     plain(negate)?;
@@ -536,88 +537,88 @@ impl Parser {
                     if empty {
                         return Err("`&&` has nothing before it".into());
                     }
-                    found.intersect(&self.operand()?);
+                    set.intersect(&self.parse_operand()?);
                 }
-                one => {
-                    let range = self.range(one)?;
-                    found.union(&range);
+                ch => {
+                    let range = self.parse_range(ch)?;
+                    set.union(&range);
                 }
             }
             empty = false;
         }
-        self.level -= 1;
-        Ok(negated(found, negate))
+        self.depth -= 1;
+        Ok(negated(set, negate))
     }
 
     /// Reads the operand after `&&`: one class in brackets, or characters and ranges.
-    fn operand(&mut self) -> Parsed<ClassUnicode> {
+    fn parse_operand(&mut self) -> Parsed<ClassUnicode> {
         let ends = |parser: &Self| match parser.peek() {
             Some('&') => parser.text.get(parser.at + 1) == Some(&'&'),
-            one => one == Some(']'),
+            ch => ch == Some(']'),
         };
-        if self.take("[") {
-            let found = self.class()?;
+        if self.consume("[") {
+            let set = self.parse_bracket_class()?;
             return match ends(self) {
-                true => Ok(found),
+                true => Ok(set),
                 false => Err("after `&&` there is either one class or characters".into()),
             };
         }
-        let mut found = ClassUnicode::empty();
+        let mut set = ClassUnicode::empty();
         if self.peek() == Some('&') {
             return Err("a third `&` after `&&` is not supported".into());
         }
         while !ends(self) {
             match self.next().map_err(|_| "a class is not closed")? {
                 '[' => return Err("after `&&` there is either one class or characters".into()),
-                one => {
-                    let range = self.range(one)?;
-                    found.union(&range);
+                ch => {
+                    let range = self.parse_range(ch)?;
+                    set.union(&range);
                 }
             }
         }
-        if found.ranges().is_empty() {
+        if set.ranges().is_empty() {
             return Err("`&&` has nothing after it".into());
         }
-        Ok(found)
+        Ok(set)
     }
 
     /// Reads a character of a class, or a range that starts with it.
-    fn range(&mut self, one: char) -> Parsed<ClassUnicode> {
-        let first = if one == '\\' {
-            if let Some(set) = self.escaped_set()? {
+    fn parse_range(&mut self, ch: char) -> Parsed<ClassUnicode> {
+        let first = if ch == '\\' {
+            if let Some(set) = self.parse_escaped_set()? {
                 return Ok(set);
             }
-            self.escaped_character()?
+            self.parse_escaped_character()?
         } else {
-            one
+            ch
         };
         let ranged = self.peek() == Some('-')
             && !matches!(self.text.get(self.at + 1), None | Some('[' | ']'));
         if !ranged {
-            return Ok(self.folded(first, first));
+            return Ok(self.case_folded_range(first, first));
         }
         self.at += 1;
         let last = match self.next()? {
-            '\\' => self.escaped_character()?,
-            one => one,
+            '\\' => self.parse_escaped_character()?,
+            ch => ch,
         };
         if last < first {
             return Err(format!("the range `{first}-{last}` is the wrong way round"));
         }
-        Ok(self.folded(first, last))
+        Ok(self.case_folded_range(first, last))
     }
 }
 
-fn look(look: Look) -> Part {
-    Part {
+fn look(look: Look) -> Fragment {
+    Fragment {
         node: Node::Look(look),
         ends: false,
-        takes: false,
+        consumes_input: false,
     }
 }
 
-fn end() -> Part {
-    Part {
+fn end() -> Fragment {
+    Fragment {
         ends: true,
         ..look(Look::End)
     }
@@ -630,23 +631,22 @@ fn negated(mut set: ClassUnicode, negate: bool) -> ClassUnicode {
     set
 }
 
-fn code_point(digits: &str, radix: u32) -> Parsed<char> {
-    let proper = !digits.is_empty() && digits.chars().all(|one| one.is_digit(radix));
-    let found = u32::from_str_radix(digits, radix).ok().filter(|_| proper);
-    found
-        .and_then(char::from_u32)
+fn parse_code_point(digits: &str, radix: u32) -> Parsed<char> {
+    let is_valid = !digits.is_empty() && digits.chars().all(|ch| ch.is_digit(radix));
+    let code = u32::from_str_radix(digits, radix).ok().filter(|_| is_valid);
+    code.and_then(char::from_u32)
         .ok_or_else(|| format!("`{digits}` is not the number of a character"))
 }
 
 /// Returns the set for a class in the syntax of the `regex` crate.
-pub fn class_of(text: &str) -> Parsed<ClassUnicode> {
-    let found = regex_syntax::parse(text).map_err(|error| error.to_string())?;
-    match found.into_kind() {
+pub fn parse_class(text: &str) -> Parsed<ClassUnicode> {
+    let hir = regex_syntax::parse(text).map_err(|error| error.to_string())?;
+    match hir.into_kind() {
         HirKind::Class(Class::Unicode(set)) => Ok(set),
         HirKind::Literal(literal) => {
             let text = String::from_utf8_lossy(&literal.0).into_owned();
             Ok(ClassUnicode::new(
-                text.chars().map(|one| ClassUnicodeRange::new(one, one)),
+                text.chars().map(|ch| ClassUnicodeRange::new(ch, ch)),
             ))
         }
         _ => Ok(ClassUnicode::empty()),

@@ -4,13 +4,13 @@
 //! token is incomplete or invalid.
 
 /// The limit on nesting, because the functions are recursive. The caller handles deeper values.
-pub const DEEPEST: usize = 200;
+pub const MAX_DEPTH: usize = 200;
 
 pub fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-pub fn after_space(data: &[u8], mut at: usize) -> usize {
+pub fn skip_space(data: &[u8], mut at: usize) -> usize {
     while data.get(at).is_some_and(|byte| is_space(*byte)) {
         at += 1;
     }
@@ -18,7 +18,7 @@ pub fn after_space(data: &[u8], mut at: usize) -> usize {
 }
 
 /// Checks a string with its quotes. UTF-8 is not checked.
-pub fn after_string(data: &[u8], at: usize) -> Option<usize> {
+pub fn skip_string(data: &[u8], at: usize) -> Option<usize> {
     if *data.get(at)? != b'"' {
         return None;
     }
@@ -26,14 +26,14 @@ pub fn after_string(data: &[u8], at: usize) -> Option<usize> {
     loop {
         match *data.get(at)? {
             b'"' => return Some(at + 1),
-            b'\\' => at = after_escape(data, at)?,
+            b'\\' => at = skip_escape(data, at)?,
             0..=0x1f => return None,
             _ => at += 1,
         }
     }
 }
 
-fn after_escape(data: &[u8], at: usize) -> Option<usize> {
+fn skip_escape(data: &[u8], at: usize) -> Option<usize> {
     match *data.get(at + 1)? {
         b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => Some(at + 2),
         b'u' => match code_unit(data, at + 2)? {
@@ -57,19 +57,19 @@ pub fn code_unit(data: &[u8], at: usize) -> Option<u32> {
 }
 
 /// Checks a number. Returns None if it ends at the end of `data`, because more digits may follow.
-pub fn after_number(data: &[u8], at: usize) -> Option<usize> {
+pub fn skip_number(data: &[u8], at: usize) -> Option<usize> {
     let at = at + usize::from(*data.get(at)? == b'-');
     let mut end = match *data.get(at)? {
         b'0' => at + 1,
-        b'1'..=b'9' => after_digits(data, at)?,
+        b'1'..=b'9' => skip_digits(data, at)?,
         _ => return None,
     };
     if *data.get(end)? == b'.' {
-        end = after_digits(data, end + 1)?;
+        end = skip_digits(data, end + 1)?;
     }
     if matches!(*data.get(end)?, b'e' | b'E') {
         end += 1 + usize::from(matches!(*data.get(end + 1)?, b'+' | b'-'));
-        end = after_digits(data, end)?;
+        end = skip_digits(data, end)?;
     }
     matches!(
         *data.get(end)?,
@@ -79,7 +79,7 @@ pub fn after_number(data: &[u8], at: usize) -> Option<usize> {
 }
 
 /// Checks one or more digits.
-fn after_digits(data: &[u8], at: usize) -> Option<usize> {
+fn skip_digits(data: &[u8], at: usize) -> Option<usize> {
     let mut end = at;
     while data.get(end)?.is_ascii_digit() {
         end += 1;
@@ -87,69 +87,69 @@ fn after_digits(data: &[u8], at: usize) -> Option<usize> {
     (end > at).then_some(end)
 }
 
-pub fn after_literal(data: &[u8], at: usize) -> Option<usize> {
+pub fn skip_literal(data: &[u8], at: usize) -> Option<usize> {
     [b"true".as_slice(), b"false", b"null"]
         .into_iter()
         .find(|word| data.get(at..).is_some_and(|rest| rest.starts_with(word)))
         .map(|word| at + word.len())
 }
 
-/// Checks an object whose values have at most `deeper` levels.
+/// Checks an object whose values have at most `remaining_depth` levels.
 ///
-/// `takes` gets each name with its quotes, and the data from the value on. It returns whether both
+/// `visit_field` gets each name with its quotes, and the data from the value on. It returns whether both
 /// are valid.
-pub fn after_object(
+pub fn skip_object(
     data: &[u8],
     at: usize,
-    deeper: usize,
-    takes: &dyn Fn(&[u8], &[u8]) -> bool,
+    remaining_depth: usize,
+    visit_field: &dyn Fn(&[u8], &[u8]) -> bool,
 ) -> Option<usize> {
-    let mut at = after(data, at, b'{')?;
-    if let Some(end) = after(data, at, b'}') {
+    let mut at = skip_byte(data, at, b'{')?;
+    if let Some(end) = skip_byte(data, at, b'}') {
         return Some(end);
     }
     loop {
-        at = after_space(data, at);
-        let name_end = after_string(data, at)?;
-        let value = after_space(data, after(data, name_end, b':')?);
-        if !takes(data.get(at..name_end)?, data.get(value..)?) {
+        at = skip_space(data, at);
+        let name_end = skip_string(data, at)?;
+        let value = skip_space(data, skip_byte(data, name_end, b':')?);
+        if !visit_field(data.get(at..name_end)?, data.get(value..)?) {
             return None;
         }
-        at = after_value(data, value, deeper)?;
-        if let Some(end) = after(data, at, b'}') {
+        at = skip_value(data, value, remaining_depth)?;
+        if let Some(end) = skip_byte(data, at, b'}') {
             return Some(end);
         }
-        at = after(data, at, b',')?;
+        at = skip_byte(data, at, b',')?;
     }
 }
 
-pub fn after_value(data: &[u8], at: usize, deeper: usize) -> Option<usize> {
+pub fn skip_value(data: &[u8], at: usize, remaining_depth: usize) -> Option<usize> {
     match *data.get(at)? {
-        b'{' => after_object(data, at, deeper.checked_sub(1)?, &|_, _| true),
-        b'[' => after_array(data, at, deeper.checked_sub(1)?),
-        b'"' => after_string(data, at),
-        b't' | b'f' | b'n' => after_literal(data, at),
-        _ => after_number(data, at),
+        b'{' => skip_object(data, at, remaining_depth.checked_sub(1)?, &|_, _| true),
+        b'[' => skip_array(data, at, remaining_depth.checked_sub(1)?),
+        b'"' => skip_string(data, at),
+        b't' | b'f' | b'n' => skip_literal(data, at),
+        _ => skip_number(data, at),
     }
 }
 
-fn after_array(data: &[u8], at: usize, deeper: usize) -> Option<usize> {
-    let mut at = after(data, at, b'[')?;
-    if let Some(end) = after(data, at, b']') {
+fn skip_array(data: &[u8], at: usize, remaining_depth: usize) -> Option<usize> {
+    let mut at = skip_byte(data, at, b'[')?;
+    if let Some(end) = skip_byte(data, at, b']') {
         return Some(end);
     }
     loop {
-        at = after_value(data, after_space(data, at), deeper)?;
-        if let Some(end) = after(data, at, b']') {
+        at = skip_value(data, skip_space(data, at), remaining_depth)?;
+        if let Some(end) = skip_byte(data, at, b']') {
             return Some(end);
         }
-        at = after(data, at, b',')?;
+        at = skip_byte(data, at, b',')?;
     }
 }
 
 /// Checks one byte, after optional white space.
-pub fn after(data: &[u8], at: usize, expected: u8) -> Option<usize> {
-    let at = after_space(data, at);
+pub fn skip_byte(data: &[u8], at: usize, expected: u8) -> Option<usize> {
+    let at = skip_space(data, at);
     (*data.get(at)? == expected).then_some(at + 1)
 }
 

@@ -20,9 +20,9 @@ use regex_automata::util::start;
 use regex_automata::{Anchored, MatchKind};
 use regex_syntax::hir::{Class, ClassBytes, ClassBytesRange, ClassUnicode, Hir, Repetition};
 
-use crate::java_syntax::{class_of, parse, Node, Syntax};
+use crate::java_syntax::{parse, parse_class, Node, Syntax};
 
-const MOST_CHARACTERS: usize = 4_096;
+const MAX_CHARACTERS: usize = 4_096;
 /// A pattern that must match the whole text, like `String.matches` in Java.
 #[pyclass(frozen, module = "quiesce_core._native")]
 pub struct Pattern {
@@ -44,8 +44,8 @@ impl Pattern {
     /// Returns whether the whole text matches.
     fn matches(&self, text: &Bound<'_, PyString>) -> bool {
         let mut state = self.start;
-        for one in text.to_string_lossy().chars() {
-            state = self.automaton.next_state(state, self.symbols.of(one));
+        for ch in text.to_string_lossy().chars() {
+            state = self.automaton.next_state(state, self.symbols.lookup(ch));
             if self.automaton.is_dead_state(state) {
                 return false;
             }
@@ -55,9 +55,9 @@ impl Pattern {
     }
 }
 
-fn compile(text: &str, most_bytes: usize) -> Result<Pattern, String> {
-    if text.chars().count() > MOST_CHARACTERS {
-        return Err(format!("it is longer than {MOST_CHARACTERS} characters"));
+fn compile(text: &str, max_bytes: usize) -> Result<Pattern, String> {
+    if text.chars().count() > MAX_CHARACTERS {
+        return Err(format!("it is longer than {MAX_CHARACTERS} characters"));
     }
     let Syntax {
         root,
@@ -65,31 +65,31 @@ fn compile(text: &str, most_bytes: usize) -> Result<Pattern, String> {
         words,
     } = parse(text)?;
     if words {
-        sets.push(class_of(r"[\p{L}\p{Nd}\p{Mn}_]")?);
+        sets.push(parse_class(r"[\p{L}\p{Nd}\p{Mn}_]")?);
     }
     let symbols = Symbols::new(&sets, words)?;
-    let large =
+    let too_large_error =
         |_| "its automaton would be too large: use fewer or smaller repetitions".to_string();
     let config = thompson::Config::new()
         .utf8(false)
-        .nfa_size_limit(Some(2 * most_bytes))
+        .nfa_size_limit(Some(2 * max_bytes))
         .which_captures(WhichCaptures::None);
-    let states = thompson::Compiler::new()
+    let nfa = thompson::Compiler::new()
         .configure(config)
-        .build_from_hir(&hir(&root, &symbols))
-        .map_err(|_| large(()))?;
+        .build_from_hir(&build_hir(&root, &symbols))
+        .map_err(|_| too_large_error(()))?;
     let config = dense::Config::new()
         .start_kind(StartKind::Anchored)
         // With the default, the first branch that matches would hide longer matches of other
         // branches.
         .match_kind(MatchKind::All)
         .accelerate(false)
-        .dfa_size_limit(Some(most_bytes))
-        .determinize_size_limit(Some(2 * most_bytes));
+        .dfa_size_limit(Some(max_bytes))
+        .determinize_size_limit(Some(2 * max_bytes));
     let automaton = dense::Builder::new()
         .configure(config)
-        .build_from_nfa(&states)
-        .map_err(|_| large(()))?;
+        .build_from_nfa(&nfa)
+        .map_err(|_| too_large_error(()))?;
     let start = automaton
         .start_state(&start::Config::new().anchored(Anchored::Yes))
         .map_err(|error| error.to_string())?;
@@ -101,8 +101,8 @@ fn compile(text: &str, most_bytes: usize) -> Result<Pattern, String> {
 }
 
 /// Returns the pattern with symbols instead of characters.
-fn hir(node: &Node, symbols: &Symbols) -> Hir {
-    let all = |nodes: &[Node]| nodes.iter().map(|node| hir(node, symbols)).collect();
+fn build_hir(node: &Node, symbols: &Symbols) -> Hir {
+    let all = |nodes: &[Node]| nodes.iter().map(|node| build_hir(node, symbols)).collect();
     match node {
         Node::Set(set) => Hir::class(Class::Bytes(symbols.sets[*set].clone())),
         Node::Look(look) => Hir::look(*look),
@@ -112,7 +112,7 @@ fn hir(node: &Node, symbols: &Symbols) -> Hir {
             min: *min,
             max: *max,
             greedy: true,
-            sub: Box::new(hir(node, symbols)),
+            sub: Box::new(build_hir(node, symbols)),
         }),
     }
 }
@@ -144,18 +144,18 @@ impl Symbols {
         let letter = |byte: &u8| words && (byte.is_ascii_alphanumeric() || *byte == b'_');
         let mut letters = (0..=u8::MAX).filter(letter);
         let mut others = (0..=u8::MAX).filter(|byte| !letter(byte));
-        let mut known: HashMap<Vec<u64>, u8> = HashMap::new();
-        let mut found = vec![ClassBytes::empty(); sets.len()];
-        let mut within = vec![0u64; sets.len().div_ceil(64)];
+        let mut symbol_by_membership: HashMap<Vec<u64>, u8> = HashMap::new();
+        let mut symbol_sets = vec![ClassBytes::empty(); sets.len()];
+        let mut membership = vec![0u64; sets.len().div_ceil(64)];
         let mut from = Vec::new();
         let mut changes = changes.into_iter().peekable();
         let mut at = 0;
         loop {
-            while let Some((_, set)) = changes.next_if(|(place, _)| *place == at) {
-                within[set / 64] ^= 1 << (set % 64);
+            while let Some((_, set)) = changes.next_if(|(code_point, _)| *code_point == at) {
+                membership[set / 64] ^= 1 << (set % 64);
             }
-            let is_in = |set: usize| within[set / 64] >> (set % 64) & 1 == 1;
-            let symbol = match known.get(&within) {
+            let is_in = |set: usize| membership[set / 64] >> (set % 64) & 1 == 1;
+            let symbol = match symbol_by_membership.get(&membership) {
                 Some(symbol) => *symbol,
                 None => {
                     let free = if words && is_in(sets.len() - 1) {
@@ -164,8 +164,8 @@ impl Symbols {
                         others.next()
                     };
                     let symbol = free.ok_or("it tells too many characters apart")?;
-                    known.insert(within.clone(), symbol);
-                    for (number, set) in found.iter_mut().enumerate() {
+                    symbol_by_membership.insert(membership.clone(), symbol);
+                    for (number, set) in symbol_sets.iter_mut().enumerate() {
                         if is_in(number) {
                             set.push(ClassBytesRange::new(symbol, symbol));
                         }
@@ -175,29 +175,29 @@ impl Symbols {
             };
             from.push((at, symbol));
             match changes.peek() {
-                Some((place, _)) => at = *place,
+                Some((code_point, _)) => at = *code_point,
                 None => break,
             }
         }
         let mut symbols = Symbols {
             ascii: [0; 128],
             from,
-            sets: found,
+            sets: symbol_sets,
         };
-        for one in 0..128u8 {
-            symbols.ascii[one as usize] = symbols.search(one as u32);
+        for ch in 0..128u8 {
+            symbols.ascii[ch as usize] = symbols.search(ch as u32);
         }
         Ok(symbols)
     }
 
-    fn of(&self, one: char) -> u8 {
-        match self.ascii.get(one as usize) {
+    fn lookup(&self, ch: char) -> u8 {
+        match self.ascii.get(ch as usize) {
             Some(symbol) => *symbol,
-            None => self.search(one as u32),
+            None => self.search(ch as u32),
         }
     }
 
-    fn search(&self, one: u32) -> u8 {
-        self.from[self.from.partition_point(|(from, _)| *from <= one) - 1].1
+    fn search(&self, ch: u32) -> u8 {
+        self.from[self.from.partition_point(|(from, _)| *from <= ch) - 1].1
     }
 }

@@ -43,8 +43,9 @@ impl Ready {
         ready: &mut raft::Ready,
         commit_first: bool,
     ) -> PyResult<Self> {
-        let (messages, snapshots) = convert::messages(py, ready.take_messages())?;
-        let (persisted_messages, _) = convert::messages(py, ready.take_persisted_messages())?;
+        let (messages, snapshots) = convert::encode_messages(py, ready.take_messages())?;
+        let (persisted_messages, _) =
+            convert::encode_messages(py, ready.take_persisted_messages())?;
         let read_states = PyList::empty(py);
         for state in ready.take_read_states() {
             read_states.append((state.index, PyBytes::new(py, &state.request_ctx)))?;
@@ -65,7 +66,7 @@ impl Ready {
             messages,
             snapshots,
             persisted_messages,
-            entries: convert::entries(py, ready.entries())?,
+            entries: convert::encode_entries(py, ready.entries())?,
             hard_state: ready.hs().map(|hs| (hs.term, hs.vote, hs.commit)),
             must_sync: ready.must_sync(),
             committed: last_index(&ready.take_committed_entries()),
@@ -73,7 +74,7 @@ impl Ready {
             snapshot,
             soft_state: ready
                 .ss()
-                .map(|ss| (ss.leader_id, convert::role(ss.raft_state))),
+                .map(|ss| (ss.leader_id, convert::role_number(ss.raft_state))),
             commit_first,
         })
     }
@@ -97,7 +98,7 @@ impl LightReady {
         light: &mut raft::LightReady,
         commit_first: bool,
     ) -> PyResult<Self> {
-        let (messages, snapshots) = convert::messages(py, light.take_messages())?;
+        let (messages, snapshots) = convert::encode_messages(py, light.take_messages())?;
         Ok(LightReady {
             messages,
             snapshots,

@@ -7,9 +7,9 @@ use prost::encoding::{decode_key, decode_varint, skip_field, DecodeContext, Wire
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
-use crate::json::{after_object, after_space};
+use crate::json::{skip_object, skip_space};
 use crate::reserved_keys::reserved_key_error;
-use crate::wire::{delimited, Record};
+use crate::wire::{read_delimited, Record};
 
 // Fields of WriteRequest, Operation and Create.
 const OPERATIONS: u32 = 2;
@@ -23,12 +23,12 @@ pub const DOCUMENT: u8 = 1;
 /// The size of version and kind, which precede the body.
 pub const HEADER_BYTES: usize = 5;
 /// Far below the limit of the store. The caller checks deeper bodies.
-const DEEPEST: usize = 100;
+const MAX_DEPTH: usize = 100;
 /// The maximum length of a number in a document, with sign, point and leading zeros. Python reads
 /// integers of up to 4,300 digits.
-const NUMBER_CHARACTERS: usize = 4_000;
+const MAX_NUMBER_CHARACTERS: usize = 4_000;
 /// Arithmetic with a larger exponent needs gigabytes: 1e999999999 has a billion digits.
-const EXPONENT_DIGITS: usize = 4;
+const MAX_EXPONENT_DIGITS: usize = 4;
 
 /// Returns the indexes of the bodies that need a slower check by the caller.
 ///
@@ -37,9 +37,9 @@ const EXPONENT_DIGITS: usize = 4;
 #[pyfunction]
 pub fn doubtful_bodies(bodies: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
     let mut doubtful = Vec::new();
-    for (place, body) in bodies.iter().enumerate() {
+    for (index, body) in bodies.iter().enumerate() {
         if !is_plain(body.cast::<PyBytes>()?.as_bytes(), None) {
-            doubtful.push(place);
+            doubtful.push(index);
         }
     }
     Ok(doubtful)
@@ -54,7 +54,7 @@ pub fn excessive_number(body: &[u8]) -> Option<String> {
         let begin = at;
         at += 1;
         match byte {
-            b'"' => at = behind_string(body, at),
+            b'"' => at = find_string_end(body, at),
             b'-' | b'0'..=b'9' => {
                 while matches!(
                     body.get(at),
@@ -74,9 +74,9 @@ pub fn excessive_number(body: &[u8]) -> Option<String> {
 }
 
 /// Returns the position after a string. `at` is the position after its opening quote.
-fn behind_string(body: &[u8], mut at: usize) -> usize {
-    while let Some(found) = body.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
-        at += found + 1;
+fn find_string_end(body: &[u8], mut at: usize) -> usize {
+    while let Some(distance) = body.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
+        at += distance + 1;
         if body[at - 1] == b'"' {
             return at;
         }
@@ -87,18 +87,18 @@ fn behind_string(body: &[u8], mut at: usize) -> usize {
 
 fn is_excessive(number: &[u8]) -> bool {
     // Fast path: most numbers are short.
-    if number.len() < EXPONENT_DIGITS + 3 {
+    if number.len() < MAX_EXPONENT_DIGITS + 3 {
         return false;
     }
     let exponent = number.iter().position(|byte| matches!(byte, b'e' | b'E'));
-    let digits = exponent.map_or(0, |place| {
-        let text = &number[place + 1..];
+    let digits = exponent.map_or(0, |index| {
+        let text = &number[index + 1..];
         let zeros = text
             .iter()
             .take_while(|byte| matches!(byte, b'+' | b'-' | b'0'));
         text.len() - zeros.count()
     });
-    number.len() > NUMBER_CHARACTERS || digits > EXPONENT_DIGITS
+    number.len() > MAX_NUMBER_CHARACTERS || digits > MAX_EXPONENT_DIGITS
 }
 
 /// Returns records as keys and values of the store. `cluster` is the start of each key: database id
@@ -114,8 +114,8 @@ pub fn stored_records<'py>(
 ) -> PyResult<Bound<'py, PyDict>> {
     let records = PyDict::new(py);
     for ((position, version), body) in positions.into_iter().zip(versions).zip(bodies.iter()) {
-        let value = stored(py, version, kind, body.cast::<PyBytes>()?.as_bytes())?;
-        records.set_item(PyBytes::new(py, &key(cluster, position)), value)?;
+        let value = encode_value(py, version, kind, body.cast::<PyBytes>()?.as_bytes())?;
+        records.set_item(PyBytes::new(py, &encode_key(cluster, position)), value)?;
     }
     Ok(records)
 }
@@ -139,7 +139,7 @@ pub fn created_records<'py>(
     cluster: &[u8],
     position: u64,
 ) -> PyResult<Option<(Bound<'py, PyDict>, Bound<'py, PyBytes>)>> {
-    let Some(bodies) = created_bodies(write, class_name) else {
+    let Some(bodies) = extract_created_bodies(write, class_name) else {
         return Ok(None);
     };
     let records = PyDict::new(py);
@@ -148,8 +148,8 @@ pub fn created_records<'py>(
         .iter()
         .fold(0, |id, byte| id << 8 | u64::from(*byte));
     for (position, body) in (position..).zip(bodies) {
-        let value = stored(py, 1, DOCUMENT, body)?;
-        records.set_item(PyBytes::new(py, &key(cluster, position)), value)?;
+        let value = encode_value(py, 1, DOCUMENT, body)?;
+        records.set_item(PyBytes::new(py, &encode_key(cluster, position)), value)?;
         Record {
             cluster: cluster_id,
             position,
@@ -163,13 +163,13 @@ pub fn created_records<'py>(
 }
 
 /// Returns the bodies of a write that only creates documents of a class, if all of them are plain.
-fn created_bodies<'data>(write: &'data [u8], class: &str) -> Option<Vec<&'data [u8]>> {
+fn extract_created_bodies<'data>(write: &'data [u8], class: &str) -> Option<Vec<&'data [u8]>> {
     // Such a name has another form in JSON.
     if class.contains(['"', '\\']) {
         return None;
     }
     let quoted = format!("\"{class}\"");
-    let documents = new_documents(write)?;
+    let documents = decode_created_documents(write)?;
     documents
         .into_iter()
         .map(|(name, body)| {
@@ -182,30 +182,34 @@ fn created_bodies<'data>(write: &'data [u8], class: &str) -> Option<Vec<&'data [
 /// documents in classes. `write` is an encoded WriteRequest.
 #[pyfunction]
 pub fn created_sizes(write: &[u8]) -> Option<Vec<usize>> {
-    let documents = new_documents(write)?;
+    let documents = decode_created_documents(write)?;
     Some(documents.iter().map(|(_, body)| body.len()).collect())
 }
 
 /// Returns class and body of each document that a write creates, if it does nothing else.
-fn new_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+fn decode_created_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let mut documents = Vec::new();
     while !write.is_empty() {
-        let (field, form) = decode_key(&mut write).ok()?;
+        let (field, wire_type) = decode_key(&mut write).ok()?;
         if field != OPERATIONS {
-            skip_field(form, field, &mut write, DecodeContext::default()).ok()?;
+            skip_field(wire_type, field, &mut write, DecodeContext::default()).ok()?;
             continue;
         }
-        let mut operation = delimited(&mut write).ok()?;
+        let mut operation = read_delimited(&mut write).ok()?;
         if decode_key(&mut operation).ok()? != (CREATE, WireType::LengthDelimited) {
             return None;
         }
-        let mut create = delimited(&mut operation).ok()?;
+        let mut create = read_delimited(&mut operation).ok()?;
         let (mut class, mut kind, mut body): (&[u8], u64, &[u8]) = (&[], 0, &[]);
         while !create.is_empty() {
             match decode_key(&mut create).ok()? {
-                (CREATE_CLASS, WireType::LengthDelimited) => class = delimited(&mut create).ok()?,
+                (CREATE_CLASS, WireType::LengthDelimited) => {
+                    class = read_delimited(&mut create).ok()?
+                }
                 (CREATE_KIND, WireType::Varint) => kind = decode_varint(&mut create).ok()?,
-                (CREATE_BODY, WireType::LengthDelimited) => body = delimited(&mut create).ok()?,
+                (CREATE_BODY, WireType::LengthDelimited) => {
+                    body = read_delimited(&mut create).ok()?
+                }
                 _ => return None,
             }
         }
@@ -222,7 +226,7 @@ fn new_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
 fn is_plain(body: &[u8], class: Option<&[u8]>) -> bool {
     let has_class = Cell::new(false);
     // The names may not contain escapes.
-    let takes = |name: &[u8], value: &[u8]| {
+    let visit_field = |name: &[u8], value: &[u8]| {
         if name == b"\"@class\"" {
             has_class.set(true);
             return value.starts_with(class.unwrap_or(b"\""));
@@ -230,19 +234,19 @@ fn is_plain(body: &[u8], class: Option<&[u8]>) -> bool {
         !name.contains(&b'\\')
     };
     (body.is_ascii() || std::str::from_utf8(body).is_ok())
-        && after_object(body, after_space(body, 0), DEEPEST, &takes)
-            .is_some_and(|end| after_space(body, end) == body.len())
+        && skip_object(body, skip_space(body, 0), MAX_DEPTH, &visit_field)
+            .is_some_and(|end| skip_space(body, end) == body.len())
         && (class.is_none() || has_class.get())
         && excessive_number(body).is_none()
         && reserved_key_error(body).is_none()
 }
 
-fn key(cluster: &[u8], position: u64) -> Vec<u8> {
+fn encode_key(cluster: &[u8], position: u64) -> Vec<u8> {
     [cluster, &position.to_be_bytes()].concat()
 }
 
 /// Returns the value of a record in the store.
-fn stored<'py>(
+fn encode_value<'py>(
     py: Python<'py>,
     version: u32,
     kind: u8,

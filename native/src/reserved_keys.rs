@@ -10,7 +10,7 @@ use memchr::memchr2_iter;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::json::{after, after_space, after_string, after_value, code_unit, DEEPEST};
+use crate::json::{code_unit, skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
 
 /// A key that breaks a rule.
 struct InvalidKey {
@@ -24,38 +24,38 @@ struct InvalidKey {
 /// The caller checks that the body is a JSON object. Other bodies have no invalid keys.
 #[pyfunction]
 pub fn reserved_key_error(body: &[u8]) -> Option<&'static str> {
-    invalid_keys(body).first().map(|key| key.reason)
+    find_invalid_keys(body).first().map(|key| key.reason)
 }
 
 /// Returns a document without its invalid reserved keys. All other bytes stay as they are.
 #[pyfunction]
 pub fn remove_invalid_keys<'py>(document: &Bound<'py, PyBytes>) -> Bound<'py, PyBytes> {
     let body = document.as_bytes();
-    let keys = invalid_keys(body);
+    let keys = find_invalid_keys(body);
     if keys.is_empty() {
         return document.clone();
     }
-    let mut kept = Vec::with_capacity(body.len());
+    let mut cleaned_body = Vec::with_capacity(body.len());
     let mut at = 0;
     for InvalidKey { span, .. } in keys {
         // The key may be inside the value of a key that was removed.
         let Some(before) = body.get(at..span.start) else {
             continue;
         };
-        kept.extend_from_slice(before);
-        at = after(body, span.end, b',').unwrap_or(span.end);
+        cleaned_body.extend_from_slice(before);
+        at = skip_byte(body, span.end, b',').unwrap_or(span.end);
         if at == span.end {
             // The last key of an object takes the comma before it along.
-            let trimmed = kept.trim_ascii_end();
-            kept.truncate(trimmed.strip_suffix(b",").unwrap_or(trimmed).len());
+            let trimmed = cleaned_body.trim_ascii_end();
+            cleaned_body.truncate(trimmed.strip_suffix(b",").unwrap_or(trimmed).len());
         }
     }
-    kept.extend_from_slice(&body[at..]);
-    PyBytes::new(document.py(), &kept)
+    cleaned_body.extend_from_slice(&body[at..]);
+    PyBytes::new(document.py(), &cleaned_body)
 }
 
 /// Returns the invalid keys of a document, in the order of the text.
-fn invalid_keys(body: &[u8]) -> Vec<InvalidKey> {
+fn find_invalid_keys(body: &[u8]) -> Vec<InvalidKey> {
     let mut keys = Vec::new();
     if !needs_parsing(body) || check_object(body, 0, 1, &mut keys).is_none() {
         return Vec::new();
@@ -80,17 +80,17 @@ fn needs_parsing(body: &[u8]) -> bool {
 /// Adds the invalid keys of an object to `keys`. Returns the position after the object, or None if
 /// it is no JSON or is nested too deeply. The document itself has `depth` 1.
 fn check_object(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>) -> Option<usize> {
-    let mut at = after(body, at, b'{')?;
-    if let Some(end) = after(body, at, b'}') {
+    let mut at = skip_byte(body, at, b'{')?;
+    if let Some(end) = skip_byte(body, at, b'}') {
         return Some(end);
     }
     // An embedded object without `@type` is a map, in which `@class` is an ordinary key.
     let mut is_document = depth == 1;
     let mut invalid_classes = Vec::new();
     loop {
-        let start = after_space(body, at);
-        let name_end = after_string(body, start)?;
-        let value = after_space(body, after(body, name_end, b':')?);
+        let start = skip_space(body, at);
+        let name_end = skip_string(body, start)?;
+        let value = skip_space(body, skip_byte(body, name_end, b':')?);
         at = check_value(body, value, depth, keys)?;
         let invalid = |reason| InvalidKey {
             span: start..at,
@@ -108,35 +108,35 @@ fn check_object(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>
             (b"@class", _) => invalid_classes.push(invalid("@class is not a string")),
             _ => {}
         }
-        if let Some(end) = after(body, at, b'}') {
+        if let Some(end) = skip_byte(body, at, b'}') {
             if is_document {
                 keys.append(&mut invalid_classes);
             }
             return Some(end);
         }
-        at = after(body, at, b',')?;
+        at = skip_byte(body, at, b',')?;
     }
 }
 
 /// Does the same as `check_object` for any value. `depth` is that of its object or array.
 fn check_value(body: &[u8], at: usize, depth: usize, keys: &mut Vec<InvalidKey>) -> Option<usize> {
     match *body.get(at)? {
-        b'{' | b'[' if depth >= DEEPEST => None,
+        b'{' | b'[' if depth >= MAX_DEPTH => None,
         b'{' => check_object(body, at, depth + 1, keys),
         b'[' => {
             let mut at = at + 1;
-            if let Some(end) = after(body, at, b']') {
+            if let Some(end) = skip_byte(body, at, b']') {
                 return Some(end);
             }
             loop {
-                at = check_value(body, after_space(body, at), depth + 1, keys)?;
-                if let Some(end) = after(body, at, b']') {
+                at = check_value(body, skip_space(body, at), depth + 1, keys)?;
+                if let Some(end) = skip_byte(body, at, b']') {
                     return Some(end);
                 }
-                at = after(body, at, b',')?;
+                at = skip_byte(body, at, b',')?;
             }
         }
-        _ => after_value(body, at, 0),
+        _ => skip_value(body, at, 0),
     }
 }
 

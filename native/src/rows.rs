@@ -35,7 +35,9 @@ impl<'py> Rows<'py> {
     /// Returns key and value of the current row, or None if there are no more rows.
     ///
     /// Raises the error of the iterator, if it has one.
-    pub fn any(&self) -> PyResult<Option<(Bound<'py, PyBytes>, Bound<'py, PyBytes>)>> {
+    pub fn current_key_value(
+        &self,
+    ) -> PyResult<Option<(Bound<'py, PyBytes>, Bound<'py, PyBytes>)>> {
         let Ok(key) = self.key.call0()?.cast_into::<PyBytes>() else {
             // The iterator also stops at a damaged block.
             self.iterator.call_method0("status")?;
@@ -48,7 +50,7 @@ impl<'py> Rows<'py> {
     ///
     /// Raises ValueError: the row is not a record. Raises the error of the iterator, if it has one.
     pub fn current(&self, end: &[u8]) -> PyResult<Option<Row<'py>>> {
-        let Some((key, value)) = self.any()? else {
+        let Some((key, value)) = self.current_key_value()? else {
             return Ok(None);
         };
         if key.as_bytes() >= end {
@@ -79,16 +81,16 @@ impl Row<'_> {
         let key = self.key.as_bytes();
         let (header, body) = self.value.as_bytes().split_at(HEADER_BYTES);
         Record {
-            cluster: number(&key[4..6]),
-            position: number(&key[6..]),
-            version: number(&header[..4]),
-            kind: number(&header[4..]),
+            cluster: decode_big_endian(&key[4..6]),
+            position: decode_big_endian(&key[6..]),
+            version: decode_big_endian(&header[..4]),
+            kind: decode_big_endian(&header[4..]),
             body,
         }
     }
 }
 
-pub fn number(big_endian: &[u8]) -> u64 {
+pub fn decode_big_endian(big_endian: &[u8]) -> u64 {
     big_endian
         .iter()
         .fold(0, |number, byte| number << 8 | u64::from(*byte))

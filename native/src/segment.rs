@@ -9,7 +9,7 @@ use pyo3::types::PyBytes;
 
 use crate::checksum::RecordHasher;
 use crate::record::HEADER_BYTES;
-use crate::rows::{number, Rows};
+use crate::rows::{decode_big_endian, Rows};
 use crate::wire::Record;
 
 const PAGE_POSITIONS: u64 = 1024;
@@ -40,22 +40,22 @@ pub fn next_segment<'py>(
     while let Some(row) = rows.current(end)? {
         let record = row.record();
         check_kind(record.kind)?;
-        if columns.records() > 0 && columns.size() + RECORD_BYTES + record.body.len() > most {
+        if columns.record_count() > 0 && columns.size() + RECORD_BYTES + record.body.len() > most {
             break;
         }
         columns.push(&record);
         rows.advance()?;
     }
-    if columns.records() == 0 {
+    if columns.record_count() == 0 {
         return Ok(None);
     }
     let segment = PyBytes::new_with(py, columns.size(), |out| Ok(columns.write(out)?))?;
-    Ok(Some((segment, columns.records())))
+    Ok(Some((segment, columns.record_count())))
 }
 
 #[derive(Default)]
 struct Columns {
-    places: Vec<u8>,
+    slots: Vec<u8>,
     versions: Vec<u8>,
     kinds: Vec<u8>,
     lengths: Vec<u8>,
@@ -63,18 +63,18 @@ struct Columns {
 }
 
 impl Columns {
-    fn records(&self) -> usize {
+    fn record_count(&self) -> usize {
         self.kinds.len()
     }
 
     /// The length of the segment in bytes.
     fn size(&self) -> usize {
-        START_BYTES + self.records() * RECORD_BYTES + self.bodies.len()
+        START_BYTES + self.record_count() * RECORD_BYTES + self.bodies.len()
     }
 
     fn push(&mut self, record: &Record) {
-        let place = (record.position % PAGE_POSITIONS) as u16;
-        self.places.extend(place.to_be_bytes());
+        let slot = (record.position % PAGE_POSITIONS) as u16;
+        self.slots.extend(slot.to_be_bytes());
         self.versions.extend((record.version as u32).to_be_bytes());
         self.kinds.push(record.kind as u8);
         self.lengths
@@ -84,9 +84,9 @@ impl Columns {
 
     fn write(&self, mut out: &mut [u8]) -> std::io::Result<()> {
         out.write_all(MAGIC)?;
-        out.write_all(&(self.records() as u32).to_be_bytes())?;
+        out.write_all(&(self.record_count() as u32).to_be_bytes())?;
         for column in [
-            &self.places,
+            &self.slots,
             &self.versions,
             &self.kinds,
             &self.lengths,
@@ -146,26 +146,29 @@ fn visit_records(
     segment: &[u8],
     mut visit: impl FnMut(u64, [&[u8]; 3]) -> PyResult<()>,
 ) -> PyResult<()> {
-    let [places, versions, kinds, lengths, mut bodies] =
-        columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
+    let [slots, versions, kinds, lengths, mut bodies] =
+        split_columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
     let headers = versions.chunks_exact(4).zip(kinds);
     let sizes = lengths
         .chunks_exact(4)
-        .map(|length| number(length) as usize);
-    let mut free = 0;
-    for ((place, (version, kind)), size) in
-        places.chunks_exact(2).map(number).zip(headers).zip(sizes)
+        .map(|length| decode_big_endian(length) as usize);
+    let mut min_slot = 0;
+    for ((slot, (version, kind)), size) in slots
+        .chunks_exact(2)
+        .map(decode_big_endian)
+        .zip(headers)
+        .zip(sizes)
     {
-        if !(free..PAGE_POSITIONS).contains(&place) {
+        if !(min_slot..PAGE_POSITIONS).contains(&slot) {
             return Err(malformed("positions are outside the page or out of order"));
         }
-        free = place + 1;
+        min_slot = slot + 1;
         check_kind(u64::from(*kind))?;
         let (body, rest) = bodies
             .split_at_checked(size)
             .ok_or_else(|| malformed("it is too short for its records"))?;
         bodies = rest;
-        visit(page * PAGE_POSITIONS + place, [version, &[*kind], body])?;
+        visit(page * PAGE_POSITIONS + slot, [version, &[*kind], body])?;
     }
     if !bodies.is_empty() {
         return Err(malformed("it is too long for its records"));
@@ -174,17 +177,17 @@ fn visit_records(
 }
 
 /// Returns positions, versions, kinds, lengths and bodies.
-fn columns(segment: &[u8]) -> Option<[&[u8]; 5]> {
+fn split_columns(segment: &[u8]) -> Option<[&[u8]; 5]> {
     let (count, rest) = segment.strip_prefix(MAGIC)?.split_at_checked(4)?;
-    let count = number(count) as usize;
+    let count = decode_big_endian(count) as usize;
     if !(1..=PAGE_POSITIONS as usize).contains(&count) {
         return None;
     }
-    let (places, rest) = rest.split_at_checked(2 * count)?;
+    let (slots, rest) = rest.split_at_checked(2 * count)?;
     let (versions, rest) = rest.split_at_checked(4 * count)?;
     let (kinds, rest) = rest.split_at_checked(count)?;
     let (lengths, bodies) = rest.split_at_checked(4 * count)?;
-    Some([places, versions, kinds, lengths, bodies])
+    Some([slots, versions, kinds, lengths, bodies])
 }
 
 fn check_kind(kind: u64) -> PyResult<()> {

@@ -37,12 +37,12 @@ impl Status {
             .map(|tracker| {
                 tracker
                     .iter()
-                    .map(|(id, one)| {
+                    .map(|(id, peer)| {
                         (
                             *id,
-                            one.matched,
-                            one.next_idx,
-                            one.state == ProgressState::Snapshot,
+                            peer.matched,
+                            peer.next_idx,
+                            peer.state == ProgressState::Snapshot,
                         )
                     })
                     .collect()
@@ -60,13 +60,13 @@ impl Status {
             first_index: node.store().first(),
             last_index: node.raft.raft_log.last_index(),
             leader: status.ss.leader_id,
-            role: convert::role(status.ss.raft_state),
+            role: convert::role_number(status.ss.raft_state),
             transferee: node.raft.lead_transferee.unwrap_or(0),
             bytes: node.store().bytes(),
             progress,
             voters: conf.voters,
             learners: conf.learners,
-            changing: configuration::changing(&node.raft),
+            changing: configuration::is_change_pending(&node.raft),
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct LogView {
     /// The state transfer for followers that are too far behind, if the caller has set one.
     snapshot: Option<Snapshot>,
     /// (follower, least index) of a state transfer that was needed but not available.
-    wanted: Mutex<Option<(u64, u64)>>,
+    snapshot_request: Mutex<Option<(u64, u64)>>,
 }
 
 impl LogView {
@@ -38,7 +38,7 @@ impl LogView {
             entries: VecDeque::new(),
             bytes: 0,
             snapshot: None,
-            wanted: Mutex::new(None),
+            snapshot_request: Mutex::new(None),
         };
         view.append(entries);
         view
@@ -120,15 +120,18 @@ impl LogView {
         metadata.term = term;
         metadata.set_conf_state(conf);
         self.snapshot = Some(snapshot);
-        *self.wanted.lock().expect("the lock is never poisoned") = None;
+        *self
+            .snapshot_request
+            .lock()
+            .expect("the lock is never poisoned") = None;
     }
 
     pub fn clear_snapshot(&mut self) {
         self.snapshot = None;
     }
 
-    pub fn take_wanted(&self) -> Option<(u64, u64)> {
-        self.wanted
+    pub fn take_snapshot_request(&self) -> Option<(u64, u64)> {
+        self.snapshot_request
             .lock()
             .expect("the lock is never poisoned")
             .take()
@@ -202,15 +205,19 @@ impl Storage for LogView {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         // A state older than the start of the log would leave a gap between the state and the first
         // entry.
-        let least = request_index.max(self.base_index);
+        let min_index = request_index.max(self.base_index);
         match &self.snapshot {
             Some(snapshot)
-                if snapshot.get_metadata().index >= least && names(snapshot.get_metadata(), to) =>
+                if snapshot.get_metadata().index >= min_index
+                    && is_member(snapshot.get_metadata(), to) =>
             {
                 Ok(snapshot.clone())
             }
             _ => {
-                *self.wanted.lock().expect("the lock is never poisoned") = Some((to, least));
+                *self
+                    .snapshot_request
+                    .lock()
+                    .expect("the lock is never poisoned") = Some((to, min_index));
                 Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
             }
         }
@@ -219,7 +226,7 @@ impl Storage for LogView {
 
 /// Whether a node was a member at the log position of a state transfer. Otherwise, it could not
 /// install it.
-fn names(metadata: &SnapshotMetadata, node: u64) -> bool {
+fn is_member(metadata: &SnapshotMetadata, node: u64) -> bool {
     let conf = metadata.get_conf_state();
     conf.voters.contains(&node) || conf.learners.contains(&node)
 }

@@ -40,9 +40,9 @@ impl<'data> Record<'data> {
             (KIND, self.kind),
         ];
         // Omit fields that are zero or empty, like every Protocol Buffers encoder.
-        let given = || numbers.into_iter().filter(|(_, value)| *value != 0);
+        let nonzero_fields = || numbers.into_iter().filter(|(_, value)| *value != 0);
         let length = self.body.len();
-        let mut size: usize = given()
+        let mut size: usize = nonzero_fields()
             .map(|(field, value)| key_len(field) + encoded_len_varint(value))
             .sum();
         if length > 0 {
@@ -50,7 +50,7 @@ impl<'data> Record<'data> {
         }
         encode_key(RECORDS, WireType::LengthDelimited, out);
         encode_varint(size as u64, out);
-        for (field, value) in given() {
+        for (field, value) in nonzero_fields() {
             encode_key(field, WireType::Varint, out);
             encode_varint(value, out);
         }
@@ -69,36 +69,42 @@ impl<'data> Record<'data> {
                 (POSITION, WireType::Varint) => record.position = decode_varint(&mut data)?,
                 (VERSION, WireType::Varint) => record.version = decode_varint(&mut data)?,
                 (KIND, WireType::Varint) => record.kind = decode_varint(&mut data)?,
-                (BODY, WireType::LengthDelimited) => record.body = delimited(&mut data)?,
-                (field, form) => skip_field(form, field, &mut data, DecodeContext::default())?,
+                (BODY, WireType::LengthDelimited) => record.body = read_delimited(&mut data)?,
+                (field, wire_type) => {
+                    skip_field(wire_type, field, &mut data, DecodeContext::default())?
+                }
             }
         }
         Ok(record)
     }
 }
 
-/// Calls `each` for every record of a ScanResponse. Returns the log index of the response.
+/// Calls `visit` for every record of a ScanResponse. Returns the log index of the response.
 pub fn read_scan<'data, E: From<DecodeError>>(
     mut data: &'data [u8],
-    mut each: impl FnMut(Record<'data>) -> Result<(), E>,
+    mut visit: impl FnMut(Record<'data>) -> Result<(), E>,
 ) -> Result<u64, E> {
     let mut index = 0;
     while !data.is_empty() {
         match decode_key(&mut data)? {
             (INDEX, WireType::Varint) => index = decode_varint(&mut data)?,
-            (RECORDS, WireType::LengthDelimited) => each(Record::read(delimited(&mut data)?)?)?,
-            (field, form) => skip_field(form, field, &mut data, DecodeContext::default())?,
+            (RECORDS, WireType::LengthDelimited) => {
+                visit(Record::read(read_delimited(&mut data)?)?)?
+            }
+            (field, wire_type) => {
+                skip_field(wire_type, field, &mut data, DecodeContext::default())?
+            }
         }
     }
     Ok(index)
 }
 
-pub fn delimited<'data>(data: &mut &'data [u8]) -> Result<&'data [u8], DecodeError> {
+pub fn read_delimited<'data>(data: &mut &'data [u8]) -> Result<&'data [u8], DecodeError> {
     let length = decode_varint(data)?;
-    let (taken, rest) = usize::try_from(length)
+    let (value, rest) = usize::try_from(length)
         .ok()
         .and_then(|length| data.split_at_checked(length))
         .ok_or_else(|| DecodeError::new("a field goes on behind the end of the message"))?;
     *data = rest;
-    Ok(taken)
+    Ok(value)
 }

@@ -10,15 +10,15 @@ use super::links::BODY;
 /// `"yyyy-MM-dd`.
 #[pyfunction]
 pub fn maybe_dated(records: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
-    let mut places = Vec::new();
-    for (place, record) in records.iter().enumerate() {
+    let mut indexes = Vec::new();
+    for (index, record) in records.iter().enumerate() {
         let body = record.cast::<PyTuple>()?.get_item(BODY)?;
         let body = body.cast::<PyBytes>()?.as_bytes();
         if memchr_iter(b'-', body).any(|dash| begins_date(body, dash)) {
-            places.push(place);
+            indexes.push(index);
         }
     }
-    Ok(places)
+    Ok(indexes)
 }
 
 /// Whether the dash at this position is the first one of a date.
@@ -29,11 +29,11 @@ fn begins_date(body: &[u8], dash: usize) -> bool {
     else {
         return false;
     };
-    text.iter().zip(b"\"0000-00-00").all(|(byte, form)| {
-        if *form == b'0' {
+    text.iter().zip(b"\"0000-00-00").all(|(byte, expected)| {
+        if *expected == b'0' {
             byte.is_ascii_digit()
         } else {
-            byte == form
+            byte == expected
         }
     })
 }

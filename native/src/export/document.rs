@@ -1,14 +1,14 @@
 //! Reads one record: its id, its version, and its body in the format of docs/formats/record.md.
 
-use super::field_types::holds;
+use super::field_types::contains_all_entries;
 use crate::json::{
-    after_literal, after_number, after_space, after_string, integer, is_space, DEEPEST,
+    integer, is_space, skip_literal, skip_number, skip_space, skip_string, MAX_DEPTH,
 };
 use crate::reserved_keys::reserved_key_error;
 
-const LARGEST_CLUSTER: u64 = 32_767;
-const LARGEST_POSITION: u64 = i64::MAX as u64;
-const LARGEST_VERSION: u64 = i32::MAX as u64;
+const MAX_CLUSTER_ID: u64 = 32_767;
+const MAX_POSITION: u64 = i64::MAX as u64;
+const MAX_VERSION: u64 = i32::MAX as u64;
 
 pub struct Document {
     /// The offset of the record in the data.
@@ -21,16 +21,16 @@ pub struct Document {
 }
 
 /// A cursor in the data. It appends the JSON that it reads to `out`, without white space.
-pub struct Reading<'data> {
+pub struct RecordReader<'data> {
     data: &'data [u8],
     pub at: usize,
     out: &'data mut Vec<u8>,
-    pub types_twice: u64,
+    pub repeated_types: u64,
 }
 
 /// The values of a record's keys that start with `@`, without quotes.
 #[derive(Default)]
-struct Keys<'data> {
+struct ReservedKeys<'data> {
     kind: Option<&'data [u8]>,
     rid: Option<&'data [u8]>,
     version: Option<&'data [u8]>,
@@ -40,48 +40,48 @@ struct Keys<'data> {
 }
 
 /// Sets a value that may occur only once. Returns None if it was already set.
-fn once<'data>(place: &mut Option<&'data [u8]>, text: &'data [u8]) -> Option<()> {
-    place.replace(text).is_none().then_some(())
+fn set_once<'data>(slot: &mut Option<&'data [u8]>, text: &'data [u8]) -> Option<()> {
+    slot.replace(text).is_none().then_some(())
 }
 
 /// Returns None if escapes in the name may hide a key that starts with `@`.
-fn plain(name: &[u8]) -> Option<()> {
+fn reject_escaped_key(name: &[u8]) -> Option<()> {
     let disguised =
         name.contains(&b'\\') && (name.starts_with(b"@") || name.starts_with(b"\\u0040"));
     (!disguised).then_some(())
 }
 
-impl<'data> Reading<'data> {
+impl<'data> RecordReader<'data> {
     pub fn new(data: &'data [u8], at: usize, out: &'data mut Vec<u8>) -> Self {
-        Reading {
+        RecordReader {
             data,
             at,
             out,
-            types_twice: 0,
+            repeated_types: 0,
         }
     }
 
     /// Reads a record from its opening brace.
-    pub fn record(&mut self) -> Option<Document> {
+    pub fn read_record(&mut self) -> Option<Document> {
         let start = self.at;
         let body = self.out.len();
-        let mut keys = Keys::default();
+        let mut keys = ReservedKeys::default();
         self.out.push(b'{');
-        self.take(b'{')?;
-        if !self.ends(b'}') {
+        self.expect_byte(b'{')?;
+        if !self.consume_bracket(b'}') {
             loop {
-                self.field(&mut keys)?;
-                if self.ends(b'}') {
+                self.read_field(&mut keys)?;
+                if self.consume_bracket(b'}') {
                     break;
                 }
-                self.take(b',')?;
+                self.expect_byte(b',')?;
             }
         }
         if !matches!(keys.kind.unwrap_or(b"d"), b"d" | b"v" | b"e") {
             return None;
         }
         if let (Some(class), false) = (keys.class, keys.class_written) {
-            self.class_first(body, class);
+            self.insert_class_first(body, class);
         }
         if let Some(types) = keys.types {
             self.push_types(body, types);
@@ -102,40 +102,40 @@ impl<'data> Reading<'data> {
             version: integer(keys.version.unwrap_or(b"1"), 10)?,
             body_end: self.out.len(),
         };
-        let fits = document.cluster <= LARGEST_CLUSTER
-            && document.position <= LARGEST_POSITION
-            && document.version <= LARGEST_VERSION;
+        let fits = document.cluster <= MAX_CLUSTER_ID
+            && document.position <= MAX_POSITION
+            && document.version <= MAX_VERSION;
         fits.then_some(document)
     }
 
-    fn field(&mut self, keys: &mut Keys<'data>) -> Option<()> {
-        let name = self.string()?;
-        self.take(b':')?;
-        plain(name)?;
+    fn read_field(&mut self, keys: &mut ReservedKeys<'data>) -> Option<()> {
+        let name = self.read_string()?;
+        self.expect_byte(b':')?;
+        reject_escaped_key(name)?;
         match name {
-            b"@type" => once(&mut keys.kind, self.string()?),
-            b"@rid" => once(&mut keys.rid, self.string()?),
+            b"@type" => set_once(&mut keys.kind, self.read_string()?),
+            b"@rid" => set_once(&mut keys.rid, self.read_string()?),
             b"@class" => {
-                let class = self.string()?;
+                let class = self.read_string()?;
                 if self.out.last() == Some(&b'{') {
                     self.push_name(name);
                     self.push_string(class);
                     keys.class_written = true;
                 }
-                once(&mut keys.class, class)
+                set_once(&mut keys.class, class)
             }
             b"@version" => {
-                self.at = after_space(self.data, self.at);
-                let end = after_number(self.data, self.at)?;
+                self.at = skip_space(self.data, self.at);
+                let end = skip_number(self.data, self.at)?;
                 let text = self.data.get(self.at..end)?;
                 self.at = end;
-                once(&mut keys.version, text)
+                set_once(&mut keys.version, text)
             }
             b"@fieldTypes" => {
-                let late = self.types()?;
-                if let Some(early) = keys.types.replace(late) {
-                    self.types_twice += 1;
-                    holds(late, early).then_some(())?;
+                let later_types = self.read_types()?;
+                if let Some(earlier_types) = keys.types.replace(later_types) {
+                    self.repeated_types += 1;
+                    contains_all_entries(later_types, earlier_types).then_some(())?;
                 }
                 Some(())
             }
@@ -144,42 +144,42 @@ impl<'data> Reading<'data> {
                     self.out.push(b',');
                 }
                 self.push_name(name);
-                self.value(DEEPEST)
+                self.read_value(MAX_DEPTH)
             }
         }
     }
 
-    fn types(&mut self) -> Option<&'data [u8]> {
-        let text = self.string()?;
+    fn read_types(&mut self) -> Option<&'data [u8]> {
+        let text = self.read_string()?;
         // An entry `name==b` changes the value of that field: see quiesce_core/orientdb/json_text.py.
-        let ours = text.windows(3).any(|part| part == b"==b");
-        (!ours && !text.contains(&b'\\')).then_some(text)
+        let has_quiesce_entry = text.windows(3).any(|part| part == b"==b");
+        (!has_quiesce_entry && !text.contains(&b'\\')).then_some(text)
     }
 
-    fn value(&mut self, deeper: usize) -> Option<()> {
-        self.at = after_space(self.data, self.at);
+    fn read_value(&mut self, remaining_depth: usize) -> Option<()> {
+        self.at = skip_space(self.data, self.at);
         let end = match *self.data.get(self.at)? {
-            b'{' => return self.object(deeper.checked_sub(1)?),
-            b'[' => return self.array(deeper.checked_sub(1)?),
-            b'"' => after_string(self.data, self.at)?,
-            b't' | b'f' | b'n' => after_literal(self.data, self.at)?,
-            _ => after_number(self.data, self.at)?,
+            b'{' => return self.read_object(remaining_depth.checked_sub(1)?),
+            b'[' => return self.read_array(remaining_depth.checked_sub(1)?),
+            b'"' => skip_string(self.data, self.at)?,
+            b't' | b'f' | b'n' => skip_literal(self.data, self.at)?,
+            _ => skip_number(self.data, self.at)?,
         };
         self.out.extend_from_slice(self.data.get(self.at..end)?);
         self.at = end;
         Some(())
     }
 
-    fn array(&mut self, deeper: usize) -> Option<()> {
-        self.take(b'[')?;
+    fn read_array(&mut self, remaining_depth: usize) -> Option<()> {
+        self.expect_byte(b'[')?;
         self.out.push(b'[');
-        if !self.ends(b']') {
+        if !self.consume_bracket(b']') {
             loop {
-                self.value(deeper)?;
-                if self.ends(b']') {
+                self.read_value(remaining_depth)?;
+                if self.consume_bracket(b']') {
                     break;
                 }
-                self.take(b',')?;
+                self.expect_byte(b',')?;
                 self.out.push(b',');
             }
         }
@@ -188,33 +188,33 @@ impl<'data> Reading<'data> {
     }
 
     /// Reads an embedded document or a map. Its `@fieldTypes`, if any, is written once, at the end.
-    fn object(&mut self, deeper: usize) -> Option<()> {
-        self.take(b'{')?;
+    fn read_object(&mut self, remaining_depth: usize) -> Option<()> {
+        self.expect_byte(b'{')?;
         let start = self.out.len();
         self.out.push(b'{');
         let mut types: Option<&'data [u8]> = None;
-        if !self.ends(b'}') {
+        if !self.consume_bracket(b'}') {
             loop {
-                let name = self.string()?;
-                self.take(b':')?;
-                plain(name)?;
+                let name = self.read_string()?;
+                self.expect_byte(b':')?;
+                reject_escaped_key(name)?;
                 if name == b"@fieldTypes" {
-                    let late = self.types()?;
-                    if let Some(early) = types.replace(late) {
-                        self.types_twice += 1;
-                        holds(late, early).then_some(())?;
+                    let later_types = self.read_types()?;
+                    if let Some(earlier_types) = types.replace(later_types) {
+                        self.repeated_types += 1;
+                        contains_all_entries(later_types, earlier_types).then_some(())?;
                     }
                 } else {
                     if self.out.len() > start + 1 {
                         self.out.push(b',');
                     }
                     self.push_name(name);
-                    self.value(deeper)?;
+                    self.read_value(remaining_depth)?;
                 }
-                if self.ends(b'}') {
+                if self.consume_bracket(b'}') {
                     break;
                 }
-                self.take(b',')?;
+                self.expect_byte(b',')?;
             }
         }
         if let Some(types) = types {
@@ -246,35 +246,35 @@ impl<'data> Reading<'data> {
     }
 
     /// Inserts `@class` before the other fields of the body that starts at `start`.
-    fn class_first(&mut self, start: usize, class: &[u8]) {
+    fn insert_class_first(&mut self, start: usize, class: &[u8]) {
         let comma: &[u8] = if self.out.len() > start + 1 {
             b","
         } else {
             b""
         };
-        let lead = [b"\"@class\":\"".as_slice(), class, b"\"", comma].concat();
-        self.out.splice(start + 1..start + 1, lead);
+        let class_entry = [b"\"@class\":\"".as_slice(), class, b"\"", comma].concat();
+        self.out.splice(start + 1..start + 1, class_entry);
     }
 
     /// Reads a string and returns the text between its quotes.
-    fn string(&mut self) -> Option<&'data [u8]> {
-        self.at = after_space(self.data, self.at);
-        let end = after_string(self.data, self.at)?;
+    fn read_string(&mut self) -> Option<&'data [u8]> {
+        self.at = skip_space(self.data, self.at);
+        let end = skip_string(self.data, self.at)?;
         let text = self.data.get(self.at + 1..end - 1)?;
         self.at = end;
         Some(text)
     }
 
     /// Reads one byte, after optional white space. Returns None if it is another byte.
-    fn take(&mut self, expected: u8) -> Option<()> {
+    fn expect_byte(&mut self, expected: u8) -> Option<()> {
         if self.data.get(self.at).copied().is_some_and(is_space) {
-            self.at = after_space(self.data, self.at);
+            self.at = skip_space(self.data, self.at);
         }
         (*self.data.get(self.at)? == expected).then(|| self.at += 1)
     }
 
     /// Reads a closing bracket, if it is the next byte.
-    fn ends(&mut self, bracket: u8) -> bool {
-        self.take(bracket).is_some()
+    fn consume_bracket(&mut self, bracket: u8) -> bool {
+        self.expect_byte(bracket).is_some()
     }
 }

@@ -8,19 +8,19 @@ use crate::json::code_unit;
 pub fn push_ascii(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     // Without a branch, so that the compiler can process many bytes at once. Most texts need no
     // change.
-    let special = text.iter().fold(0, |any, byte| any | special(*byte));
-    if special == 0 {
+    let any_escape = text.iter().fold(0, |any, byte| any | needs_escape(*byte));
+    if any_escape == 0 {
         out.extend_from_slice(text);
         return Some(());
     }
     let mut rest = text;
-    while let Some(at) = rest.iter().position(|byte| self::special(*byte) != 0) {
-        let (plain, found) = rest.split_at(at);
+    while let Some(at) = rest.iter().position(|byte| self::needs_escape(*byte) != 0) {
+        let (plain, unescaped) = rest.split_at(at);
         out.extend_from_slice(plain);
-        rest = match found {
+        rest = match unescaped {
             [b'\\', b'u', ..] => {
-                push_code(found.get(2..6)?, out)?;
-                found.get(6..)?
+                push_code(unescaped.get(2..6)?, out)?;
+                unescaped.get(6..)?
             }
             [b'\\', letter, after @ ..] => {
                 out.extend_from_slice(match letter {
@@ -41,9 +41,12 @@ pub fn push_ascii(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
                 after
             }
             [0x80..=0xff, ..] => {
-                let end = found.iter().position(u8::is_ascii).unwrap_or(found.len());
-                let (wide, after) = found.split_at(end);
-                for unit in std::str::from_utf8(wide).ok()?.encode_utf16() {
+                let end = unescaped
+                    .iter()
+                    .position(u8::is_ascii)
+                    .unwrap_or(unescaped.len());
+                let (non_ascii, after) = unescaped.split_at(end);
+                for unit in std::str::from_utf8(non_ascii).ok()?.encode_utf16() {
                     push_unit(unit, out);
                 }
                 after
@@ -56,7 +59,7 @@ pub fn push_ascii(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
 }
 
 /// Returns 0 for a byte that needs no change.
-fn special(byte: u8) -> u8 {
+fn needs_escape(byte: u8) -> u8 {
     u8::from(byte < 0x20) | u8::from(byte >= 0x7f) | u8::from(byte == b'\\')
 }
 

@@ -2,12 +2,19 @@
 //! twice.
 
 /// Whether a list contains every entry of an earlier list, so that the earlier one can be dropped.
-pub fn holds(late: &[u8], early: &[u8]) -> bool {
-    if late == early || (late.starts_with(early) && late.get(early.len()) == Some(&b',')) {
+pub fn contains_all_entries(later_types: &[u8], earlier_types: &[u8]) -> bool {
+    if later_types == earlier_types
+        || (later_types.starts_with(earlier_types)
+            && later_types.get(earlier_types.len()) == Some(&b','))
+    {
         return true;
     }
-    early
+    earlier_types
         .split(|byte| *byte == b',')
         .filter(|entry| !entry.is_empty())
-        .all(|entry| late.split(|byte| *byte == b',').any(|other| other == entry))
+        .all(|entry| {
+            later_types
+                .split(|byte| *byte == b',')
+                .any(|other| other == entry)
+        })
 }

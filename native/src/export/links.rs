@@ -8,7 +8,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PySet, PyTuple};
 
-use crate::json::{after, after_space, after_string, after_value, DEEPEST};
+use crate::json::{skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
 
 type Rid = (u64, u64);
 
@@ -59,15 +59,15 @@ impl KnownRecords {
     ) -> PyResult<(u64, Vec<usize>)> {
         let mut resolved = 0;
         let mut suspects = Vec::new();
-        for (place, record) in records.iter().enumerate() {
+        for (index, record) in records.iter().enumerate() {
             let record = record.cast::<PyTuple>()?;
             if record.get_item(KIND)?.extract::<i32>()? != kind {
                 continue;
             }
             let body = record.get_item(BODY)?;
-            match self.known(py, body.cast::<PyBytes>()?.as_bytes())? {
+            match self.count_known_rids(py, body.cast::<PyBytes>()?.as_bytes())? {
                 Some(count) if count == 0 || !closely => resolved += count,
-                _ => suspects.push(place),
+                _ => suspects.push(index),
             }
         }
         Ok((resolved, suspects))
@@ -77,26 +77,26 @@ impl KnownRecords {
 impl KnownRecords {
     /// Returns the number of ids in a body, or None if an id is unknown or may be hidden in
     /// escapes.
-    fn known(&self, py: Python<'_>, body: &[u8]) -> PyResult<Option<u64>> {
+    fn count_known_rids(&self, py: Python<'_>, body: &[u8]) -> PyResult<Option<u64>> {
         if has_escaped_rid(body) {
             return Ok(None);
         }
         let mut count = 0;
-        let mut behind = 0;
+        let mut previous_end = 0;
         for hash in memchr_iter(b'#', body) {
             // The quote before this id must not be the closing quote of the previous id.
-            if hash < behind + 2 || body[hash - 1] != b'"' {
+            if hash < previous_end + 2 || body[hash - 1] != b'"' {
                 continue;
             }
-            match after_rid(body, hash + 1) {
-                Text::Other => {}
-                Text::Unknown => return Ok(None),
-                Text::Rid(rid, end) => {
+            match parse_rid(body, hash + 1) {
+                RidToken::Other => {}
+                RidToken::Unknown => return Ok(None),
+                RidToken::Rid(rid, end) => {
                     if !self.contains(py, rid)? {
                         return Ok(None);
                     }
                     count += 1;
-                    behind = end;
+                    previous_end = end;
                 }
             }
         }
@@ -110,8 +110,8 @@ impl KnownRecords {
         let (Some(starts), Some(ends)) = (starts.as_slice(py), ends.as_slice(py)) else {
             return Ok(false);
         };
-        let behind = starts.partition_point(|start| start.get() <= rid.1);
-        let inside = behind > 0 && ends.get(behind - 1).is_some_and(|end| rid.1 < end.get());
+        let next_run = starts.partition_point(|start| start.get() <= rid.1);
+        let inside = next_run > 0 && ends.get(next_run - 1).is_some_and(|end| rid.1 < end.get());
         if !inside || self.apart.contains(&rid) {
             return Ok(false);
         }
@@ -120,7 +120,7 @@ impl KnownRecords {
     }
 }
 
-enum Text {
+enum RidToken {
     /// Not a record id.
     Other,
     /// An id that no record can have.
@@ -130,28 +130,28 @@ enum Text {
 }
 
 /// Reads the text after `"#`.
-fn after_rid(body: &[u8], at: usize) -> Text {
-    let Some((cluster, colon)) = digits(body, at) else {
-        return Text::Other;
+fn parse_rid(body: &[u8], at: usize) -> RidToken {
+    let Some((cluster, colon)) = parse_digits(body, at) else {
+        return RidToken::Other;
     };
     if body.get(colon) != Some(&b':') {
-        return Text::Other;
+        return RidToken::Other;
     }
-    let Some((position, quote)) = digits(body, colon + 1) else {
-        return Text::Other;
+    let Some((position, quote)) = parse_digits(body, colon + 1) else {
+        return RidToken::Other;
     };
     if body.get(quote) != Some(&b'"') {
-        return Text::Other;
+        return RidToken::Other;
     }
     match (cluster, position) {
-        (Some(cluster), Some(position)) => Text::Rid((cluster, position), quote),
-        _ => Text::Unknown,
+        (Some(cluster), Some(position)) => RidToken::Rid((cluster, position), quote),
+        _ => RidToken::Unknown,
     }
 }
 
 /// Reads digits after an optional minus, and returns the number and its end. The number is None if
 /// it is negative or too large.
-fn digits(body: &[u8], at: usize) -> Option<(Option<u64>, usize)> {
+fn parse_digits(body: &[u8], at: usize) -> Option<(Option<u64>, usize)> {
     let negative = *body.get(at)? == b'-';
     let begin = at + usize::from(negative);
     let mut number = (!negative).then_some(0u64);
@@ -175,19 +175,19 @@ fn has_escaped_rid(body: &[u8]) -> bool {
 /// in `@fieldTypes`.
 #[pyfunction]
 pub fn maybe_untyped_links(records: &Bound<'_, PyList>, kind: i32) -> PyResult<Vec<usize>> {
-    let mut places = Vec::new();
-    for (place, record) in records.iter().enumerate() {
+    let mut indexes = Vec::new();
+    for (index, record) in records.iter().enumerate() {
         let record = record.cast::<PyTuple>()?;
         if record.get_item(KIND)?.extract::<i32>()? != kind {
             continue;
         }
         let body = record.get_item(BODY)?;
         let body = body.cast::<PyBytes>()?.as_bytes();
-        if has_rid(body) && !all_typed(body).unwrap_or(false) {
-            places.push(place);
+        if has_rid(body) && !are_links_typed(body).unwrap_or(false) {
+            indexes.push(index);
         }
     }
-    Ok(places)
+    Ok(indexes)
 }
 
 /// Whether a text may contain a record id.
@@ -198,30 +198,30 @@ fn has_rid(text: &[u8]) -> bool {
 
 /// Whether each field that may contain a record id has a link type. None: only the slower check can
 /// tell.
-fn all_typed(body: &[u8]) -> Option<bool> {
-    let mut linked = Vec::new();
+fn are_links_typed(body: &[u8]) -> Option<bool> {
+    let mut link_fields = Vec::new();
     let mut types: &[u8] = b"";
-    let mut at = after(body, 0, b'{')?;
+    let mut at = skip_byte(body, 0, b'{')?;
     loop {
-        let name_at = after_space(body, at);
-        let name_end = after_string(body, name_at)?;
+        let name_at = skip_space(body, at);
+        let name_end = skip_string(body, name_at)?;
         let name = body.get(name_at + 1..name_end - 1)?;
-        let value_at = after_space(body, after(body, name_end, b':')?);
-        at = after_value(body, value_at, DEEPEST)?;
+        let value_at = skip_space(body, skip_byte(body, name_end, b':')?);
+        at = skip_value(body, value_at, MAX_DEPTH)?;
         let value = body.get(value_at..at)?;
         if name.contains(&b'\\') {
             return None;
         } else if name == b"@fieldTypes" {
             types = value.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
         } else if has_rid(value) {
-            linked.push(name);
+            link_fields.push(name);
         }
-        if after(body, at, b'}').is_some() {
+        if skip_byte(body, at, b'}').is_some() {
             break;
         }
-        at = after(body, at, b',')?;
+        at = skip_byte(body, at, b',')?;
     }
-    Some(linked.into_iter().all(|name| is_link(name, types)))
+    Some(link_fields.into_iter().all(|name| is_link(name, types)))
 }
 
 /// Whether the last entry of a field in `@fieldTypes` is a link type.

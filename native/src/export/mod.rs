@@ -15,20 +15,20 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyTuple};
 
 pub use dates::maybe_dated;
-use document::{Document, Reading};
+use document::{Document, RecordReader};
 pub use links::{maybe_untyped_links, KnownRecords};
 pub use texts::RecordTexts;
 
 /// The result of one call: the records up to a position, and counts of irregularities.
 #[derive(Default)]
-struct Cut {
+struct RecordBatch {
     records: Vec<Document>,
     /// The bodies of all records, concatenated.
     bodies: Vec<u8>,
     at: usize,
     separated: bool,
     extra_commas: u64,
-    types_twice: u64,
+    repeated_types: u64,
 }
 
 /// Reads records from `data`, starting after the opening bracket of the list or after another
@@ -59,18 +59,21 @@ pub fn cut_records<'py>(
     kind: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyTuple>> {
     let bytes = data.as_bytes();
-    let found = py.detach(|| cut(bytes, at, separated, most));
+    let batch = py.detach(|| read_batch(bytes, at, separated, most));
     let flat = false.into_pyobject(py)?;
     let rows = PyList::empty(py);
     let mut start = 0;
-    for one in &found.records {
-        let body = found.bodies.get(start..one.body_end).unwrap_or_default();
-        start = one.body_end;
-        let byte = base + one.at as u64;
+    for document in &batch.records {
+        let body = batch
+            .bodies
+            .get(start..document.body_end)
+            .unwrap_or_default();
+        start = document.body_end;
+        let byte = base + document.at as u64;
         let row = (
-            one.cluster,
-            one.position,
-            one.version,
+            document.cluster,
+            document.position,
+            document.version,
             kind,
             PyBytes::new(py, body),
             byte,
@@ -80,45 +83,45 @@ pub fn cut_records<'py>(
     }
     (
         rows,
-        found.at,
-        found.separated,
-        found.extra_commas,
-        found.types_twice,
+        batch.at,
+        batch.separated,
+        batch.extra_commas,
+        batch.repeated_types,
     )
         .into_pyobject(py)
 }
 
-fn cut(data: &[u8], at: usize, separated: bool, most: usize) -> Cut {
-    let mut found = Cut {
+fn read_batch(data: &[u8], at: usize, separated: bool, most: usize) -> RecordBatch {
+    let mut batch = RecordBatch {
         at,
         separated,
-        ..Cut::default()
+        ..RecordBatch::default()
     };
-    while found.records.len() < most {
-        let mut commas = u64::from(found.separated);
-        let mut place = found.at;
-        while let Some(byte) = data.get(place) {
+    while batch.records.len() < most {
+        let mut commas = u64::from(batch.separated);
+        let mut offset = batch.at;
+        while let Some(byte) = data.get(offset) {
             match byte {
                 b',' => commas += 1,
                 b' ' | b'\t' | b'\r' | b'\n' => {}
                 _ => break,
             }
-            place += 1;
+            offset += 1;
         }
-        if data.get(place) != Some(&b'{') || commas == 0 {
+        if data.get(offset) != Some(&b'{') || commas == 0 {
             break;
         }
-        let before = found.bodies.len();
-        let mut reading = Reading::new(data, place, &mut found.bodies);
-        let Some(document) = reading.record() else {
-            found.bodies.truncate(before);
+        let bodies_length = batch.bodies.len();
+        let mut reader = RecordReader::new(data, offset, &mut batch.bodies);
+        let Some(document) = reader.read_record() else {
+            batch.bodies.truncate(bodies_length);
             break;
         };
-        found.types_twice += reading.types_twice;
-        found.at = reading.at;
-        found.extra_commas += commas - 1;
-        found.separated = false;
-        found.records.push(document);
+        batch.repeated_types += reader.repeated_types;
+        batch.at = reader.at;
+        batch.extra_commas += commas - 1;
+        batch.separated = false;
+        batch.records.push(document);
     }
-    found
+    batch
 }

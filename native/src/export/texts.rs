@@ -67,7 +67,7 @@ impl RecordTexts {
     ) -> PyResult<(u64, Bound<'py, PyBytes>, Counts)> {
         let mut out = Vec::with_capacity(message.len() + message.len() / 2);
         let mut counts = Counts::new();
-        let index = read_scan::<Failure>(message, |record| {
+        let index = read_scan::<ScanError>(message, |record| {
             if self.push(py, &record, &mut out)? {
                 match counts.last_mut() {
                     Some((cluster, count)) if *cluster == record.cluster => *count += 1,
@@ -127,7 +127,10 @@ impl RecordTexts {
         }
         let moved = self.moved.iter().find(|(id, _)| *id == record.cluster);
         out.extend_from_slice(b"{\"@type\":\"d\",\"@rid\":\"#");
-        push_number(moved.map_or(record.cluster, |(_, there)| *there), out);
+        push_number(
+            moved.map_or(record.cluster, |(_, exported_id)| *exported_id),
+            out,
+        );
         out.push(b':');
         push_number(record.position, out);
         out.extend_from_slice(b"\",\"@version\":");
@@ -138,7 +141,7 @@ impl RecordTexts {
         let start = out.len();
         push_ascii(fields, out)?;
         let text = out.get(start..)?;
-        (!may_trap(text) && !self.may_link_to_moved(text)).then_some(())
+        (!may_abort_import(text) && !self.may_link_to_moved(text)).then_some(())
     }
 
     /// Whether a text may contain a link into a record cluster that has another id in the file.
@@ -150,16 +153,16 @@ impl RecordTexts {
             let rest = text.get(at + 1..).unwrap_or_default();
             let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
             let (id, tail) = rest.split_at(digits);
-            let place = matches!(tail, [b':', b'0'..=b'9', ..]);
-            let same = |(moved, _): &(u64, u64)| moved.to_string().as_bytes() == id;
-            place && self.moved.iter().any(same)
+            let has_position = matches!(tail, [b':', b'0'..=b'9', ..]);
+            let has_same_id = |(moved, _): &(u64, u64)| moved.to_string().as_bytes() == id;
+            has_position && self.moved.iter().any(has_same_id)
         })
     }
 }
 
 /// Whether a text may contain a value that ends OrientDB's import: see
 /// quiesce_core/orientdb/json_text.py.
-fn may_trap(text: &[u8]) -> bool {
+fn may_abort_import(text: &[u8]) -> bool {
     let coded = memchr_iter(b'=', text).any(|at| text.get(at + 1) == Some(&b'b'));
     let suspect = |at: usize| {
         matches!(
@@ -174,27 +177,27 @@ fn push_number(number: u64, out: &mut Vec<u8>) {
     let mut digits = [0; U64_DIGITS];
     let mut rest = number;
     let mut length = 0;
-    for (place, digit) in digits.iter_mut().rev().enumerate() {
+    for (index, digit) in digits.iter_mut().rev().enumerate() {
         *digit = b'0' + (rest % 10) as u8;
         rest /= 10;
         if rest == 0 {
-            length = place + 1;
+            length = index + 1;
             break;
         }
     }
     out.extend(digits.get(U64_DIGITS - length..).unwrap_or_default());
 }
 
-struct Failure(PyErr);
+struct ScanError(PyErr);
 
-impl From<PyErr> for Failure {
+impl From<PyErr> for ScanError {
     fn from(error: PyErr) -> Self {
-        Failure(error)
+        ScanError(error)
     }
 }
 
-impl From<DecodeError> for Failure {
+impl From<DecodeError> for ScanError {
     fn from(error: DecodeError) -> Self {
-        Failure(PyValueError::new_err(error.to_string()))
+        ScanError(PyValueError::new_err(error.to_string()))
     }
 }
