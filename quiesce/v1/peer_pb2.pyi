@@ -680,7 +680,7 @@ class UserTable(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     nonce: _builtins.bytes
-    """Random bytes that give the object another name. Usually empty."""
+    """Bytes that give the object another name. Usually empty."""
     @_builtins.property
     def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Account]:
         """Sorted by the name of the user."""

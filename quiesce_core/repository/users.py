@@ -6,7 +6,6 @@ Format: docs/formats/snapshot.md, "User table".
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterable
 
 from google.protobuf.message import DecodeError
@@ -14,7 +13,7 @@ from google.protobuf.message import DecodeError
 from quiesce.errors import SnapshotTooLarge
 from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository import storage
-from quiesce_core.repository.repository import NONCE_BYTES, Repository
+from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import Manifest, UserTableSummary
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
@@ -41,7 +40,8 @@ def put_user_table(
         digest = compute_digest(data).hex()
         if storage.format_user_table_name(digest) not in excluded_names:
             break
-        table.nonce = os.urandom(NONCE_BYTES)
+        # Not random, so that the next snapshots find the same name.
+        table.nonce = bytes.fromhex(digest)
     if len(data) > MAX_TABLE_BYTES:
         raise SnapshotTooLarge(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
     repository.put_content_addressed(storage.format_user_table_name(digest), data)
