@@ -52,6 +52,9 @@ def corrupt_object(repository: Repository, name: str) -> None:
 
 
 def test_damaged_and_missing_objects_are_copied_from_another_repository(repository: Repository, tmp_path: Path) -> None:
+    if repository.encrypted:
+        # A plain copy would lack the user table.
+        create_repository(str(tmp_path / "other"), {"test": repository.encrypted.keyring.user_key}, 1)
     other = open_repository(tmp_path / "other", create=True)
     for manifest in repository.list_snapshots():
         copy_snapshot(repository, other, manifest, lambda _done, _total: None)
