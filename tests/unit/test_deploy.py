@@ -215,7 +215,7 @@ def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
         assert values["address"].rpartition(":")[2] == listen.rpartition(":")[2]
         # A standby coordinator does not lead, and a drained node does not serve. Both are healthy.
         assert values["service"] == ""
-        assert values["timeout"] < TIMEOUT_S * 1000
+        assert values["timeout_ms"] < TIMEOUT_S * 1000
 
 
 def test_policy_creation_is_idempotent(compose: dict[str, Any], tmp_path: Path, project_root: Path) -> None:
