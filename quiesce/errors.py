@@ -139,6 +139,10 @@ class QuiesceError(Exception):
         """Return the message with the fields filled in."""
         return _Message().vformat(self.template(), (), self.fields)
 
+    def replace_in_fields(self, old: str, new: str) -> QuiesceError:
+        """Return a copy with a text replaced, for example a temporary path that means nothing to the user."""
+        return type(self)(**{name: text.replace(old, new) for name, text in self.fields.items()})
+
 
 class _Message(string.Formatter):
     """Fills the fields into a message. `{seconds:duration}` becomes `3 min 20 s`."""
@@ -502,6 +506,10 @@ class DamagedObject(QuiesceError, status=Status.DATA_LOSS):
     """
 
 
+class ObjectArchived(DamagedObject, status=Status.FAILED_PRECONDITION):
+    """Object {object} in repository {repository} cannot be read now: {detail}."""
+
+
 class RepositoryUnusable(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Repository {repository} cannot be used: {detail}."""
 
@@ -599,6 +607,10 @@ class AwaitingRestore(NotApplied, status=Status.UNAVAILABLE, retryable=True):
 
 class SnapshotWorkerFailed(QuiesceError, status=Status.ABORTED):
     """The snapshot worker on node {node_id} ended with code {code}: {detail}."""
+
+
+class FullBackupUnsupported(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """This backup is not a full one, because {process} runs a version before 0.3.0. Upgrade it, or omit `--full`."""
 
 
 class SnapshotExists(QuiesceError, status=Status.ALREADY_EXISTS):

@@ -99,6 +99,8 @@ def job_to_json(job: Job) -> dict[str, Any]:
         json_form |= fields_to_json(job, "drained", "drained_why", "replicas", "confirmed_nodes")
     if job.HasField("clients"):
         json_form["clients"] = impact_to_json(job.clients)
+    if job.full:
+        json_form |= fields_to_json(job, "full")
     if job.reread_why:
         json_form |= fields_to_json(job, "reread_why")
     if job.diverged_nodes:

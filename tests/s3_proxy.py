@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import http.client
+import re
+import select
+import socket
+import ssl
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -28,6 +32,7 @@ class Fault(Enum):
     FULL = auto()
     EXPIRED = auto()
     CLOCK = auto()
+    ARCHIVED = auto()
 
 
 _ANSWERS = {
@@ -37,18 +42,28 @@ _ANSWERS = {
     Fault.FULL: (507, "InsufficientStorage"),
     Fault.EXPIRED: (400, "ExpiredToken"),
     Fault.CLOCK: (403, "RequestTimeTooSkewed"),
+    Fault.ARCHIVED: (403, "InvalidObjectState"),
 }
 
 
 class Proxy(ThreadingHTTPServer):
-    """Passes requests to the server at `upstream`."""
+    """Passes requests to the server at `upstream`. With `tls`, it serves HTTPS. It also opens tunnels for CONNECT."""
 
     daemon_threads = True
 
-    def __init__(self, upstream: str) -> None:
+    def __init__(self, upstream: str, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.upstream = urlsplit(upstream).netloc
-        self.endpoint = f"http://127.0.0.1:{self.server_port}"
+        self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        # The storage classes of archived objects, by the ends of their names. Thawed ones can be read.
+        self.archived: dict[str, str] = {}
+        self.thawed: set[str] = set()
+        # Requests with these access keys get ExpiredToken.
+        self.expired_keys: set[str] = set()
+        # The ports to which CONNECT may lead.
+        self.tunnel_ports: set[int] = set()
         # The requests that arrived: method, and path without the query.
         self.requests: list[tuple[str, str]] = []
         self._method = ""
@@ -71,6 +86,8 @@ class Proxy(ThreadingHTTPServer):
         self.requests.append((method, path.partition("?")[0]))
         if self.full and method == "PUT" and "/packs/" in path:
             return Fault.FULL
+        if method == "GET" and path.partition("?")[0].endswith(tuple(self.archived.keys() - self.thawed)):
+            return Fault.ARCHIVED
         if method == self._method:
             with suppress(IndexError):
                 return self._faults.popleft()
@@ -91,6 +108,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _pass(self) -> None:
         fault = self.server.next_fault(self.command, self.path)
+        if any(f"={key}/" in self.headers.get("Authorization", "") for key in self.server.expired_keys):
+            fault = Fault.EXPIRED
         length = int(self.headers.get("Content-Length", 0))
         if fault is Fault.UPLOAD_CUT:
             self.rfile.read(length // 2)
@@ -118,16 +137,35 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         self.send_response_only(answer.status)
+        for object_name, storage_class in self.server.archived.items():
+            if "list-type" in self.path:
+                entry = rf"({re.escape(object_name)}</Key>.*?<StorageClass>)\w+"
+                data = re.sub(entry.encode(), rb"\g<1>" + storage_class.encode(), data)
+            elif self.path.endswith(object_name) and storage_class == "INTELLIGENT_TIERING":
+                self.send_header("x-amz-archive-status", "ARCHIVE_ACCESS")
         for name, value in answer.getheaders():
             if name.lower() not in ("connection", "transfer-encoding", "content-length"):
                 self.send_header(name, value)
         # The answer to HEAD has the length of the object, and no body.
-        self.send_header("Content-Length", answer.getheader("Content-Length") or str(len(data)))
+        self.send_header("Content-Length", str(len(data) or answer.getheader("Content-Length", "0")))
         self.end_headers()
         self.wfile.write(data[: len(data) // 2] if fault is Fault.DOWNLOAD_CUT else data)
         self.close_connection = fault is Fault.DOWNLOAD_CUT
 
     do_GET = do_PUT = do_HEAD = do_DELETE = do_POST = _pass  # noqa: N815
+
+    def do_CONNECT(self) -> None:
+        self.server.requests.append((self.command, self.path))
+        self.close_connection = True
+        port = int(self.path.rpartition(":")[2])
+        self.send_response_only(200 if port in self.server.tunnel_ports else 403)
+        self.end_headers()
+        if port not in self.server.tunnel_ports:
+            return
+        with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as upstream:
+            peers = {upstream: self.connection, self.connection: upstream}
+            while (ready := select.select(list(peers), [], [], 5)[0]) and (data := ready[0].recv(65_536)):
+                peers[ready[0]].sendall(data)
 
     def _refuse(self, fault: Fault) -> None:
         status, code = _ANSWERS[fault]
@@ -135,13 +173,14 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response_only(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(body)
+        if self.command != "HEAD":
+            self.wfile.write(body)
 
 
 @contextmanager
-def running_proxy(upstream: str) -> Iterator[Proxy]:
+def running_proxy(upstream: str, tls: ssl.SSLContext | None = None) -> Iterator[Proxy]:
     """Run a proxy during the block."""
-    with Proxy(upstream) as proxy:
+    with Proxy(upstream, tls) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, name="proxy", args=(0.01,))
         thread.start()
         try:

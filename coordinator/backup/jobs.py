@@ -339,6 +339,7 @@ class BackupJobManager:
             manual_run=manual_run,
             drain=drain_from_message(create_request.drain),
             create_repository=create_request.create_repository or not was_used,
+            full=create_request.full,
             request_id=create_request.request_id,
             digest=_hash_request(create_request) if create_request.request_id else "",
         )

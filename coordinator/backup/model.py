@@ -151,6 +151,8 @@ class BackupRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     # Create the repository if it does not exist. False if the cluster has used a repository there: an empty
     # directory is then a missing mount.
     create_repository: bool = True
+    # Share no object with other snapshots.
+    full: bool = False
     # The id that the caller gave the request, and a digest of the whole request. Empty: the caller gave no id.
     request_id: str = ""
     digest: str = ""
@@ -516,6 +518,7 @@ def job_to_message(job: BackupJob) -> backup_pb2.Job:
         events=[backup_pb2.JobEvent(at_ms=event.at_ms, step=event.step, text=event.text) for event in job.events],
         repository=job.request.repository,
         policy=job.request.policy,
+        full=job.request.full,
         diverged_nodes=sorted(job.diverged),
         drained=job.drains,
         drained_why=job.drain_reason,

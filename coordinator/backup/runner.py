@@ -43,6 +43,7 @@ from quiesce.client import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DeadlineExceeded,
+    FullBackupUnsupported,
     JobTakenOver,
     LeaseInUse,
     OutcomeUnknown,
@@ -475,11 +476,14 @@ class BackupRunner:
             rate_limit=pacer.rate,
             fence=self._get_fence(effect.epoch),
             max_response_bytes=MESSAGE_BYTES,
+            full=self.job.request.full,
         )
         reported_state, reported_at, progress = b"", 0.0, SnapshotProgress()
         responses = self._nodes.take_snapshot(effect.node_id, request, idle_s=self.job.timeouts.stall_ms / 1000)
         async with contextlib.aclosing(responses):  # type: ignore[type-var]
             async for progress in responses:
+                if request.full and not progress.full:
+                    raise FullBackupUnsupported(process=f"node {effect.node_id}")
                 draft, state = progress.manifest_draft, progress.SerializeToString()
                 pacer.record_bytes_read(effect.node_id, progress.bytes_read)
                 if progress.pages_total:

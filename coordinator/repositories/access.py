@@ -436,7 +436,8 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
     if name in repositories:
         return repositories[name]
     # The address in a remedy has its profile.
-    if (address := strip_profile(name) if name.startswith("s3://") else name) in repositories.values():
+    address = strip_profile(name) if name.startswith("s3://") else name
+    if address in repositories.values():
         return address
     raise UnknownRepository(repository=name, known=", ".join(repositories) or "none")
 

@@ -71,6 +71,8 @@ _CRON_ALIASES = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+# Policies store the name on the right, because coordinators of version 0.2.0 must read them.
+CRON_SYNONYMS = {"@midnight": "@daily", "@annually": "@yearly"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -369,7 +369,7 @@ class SnapshotLoad:
             f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
             f"Add `{_format_exclusion_options(names)}` to restore the other databases"
         )
-        return DamagedObject(**{**damage.fields, "detail": detail})
+        return type(damage)(**{**damage.fields, "detail": detail})
 
     def _find_damaged_databases(self, pack: int) -> set[int]:
         """Return the numbers of the databases that have a damaged segment in a pack."""

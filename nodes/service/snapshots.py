@@ -180,6 +180,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         arguments = [
             *self._build_checkpoint_arguments(request.epoch),
             f"--snapshot-id={request.snapshot_id}",
+            *(["--full"] if request.full else []),
             *build_protection_arguments(request.protection),
             *build_repository_arguments(request.repository, request.databases, request.rate_limit),
         ]
@@ -200,6 +201,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
                         phase = node_pb2.SnapshotProgress.Phase.Name(progress.phase).lower()
                         hit_failpoint(f"node.snapshot.{phase}")
                         steps.begin_step(phase.removeprefix("phase_"))
+                        progress.full = request.full
                         yield progress
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.

@@ -105,6 +105,7 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--lock-days", type=int, default=0, help="refuse a repository without these locks")
     parser.add_argument("--snapshot-id", default="")
     parser.add_argument("--content-id-only", action="store_true", help="upload nothing")
+    parser.add_argument("--full", action="store_true", help="share no object with other snapshots")
     parser.add_argument("--cluster-id", required=True)
     parser.add_argument("--node-id", type=int, required=True)
     parser.add_argument("--log-term", type=int, required=True)
@@ -173,6 +174,7 @@ def _create_snapshot(
             database_names,
             reporter.report_warning,
             writer_lease.excluded_names,
+            full=options.full,
         )
 
         def report_progress(counts: SnapshotCounts) -> None:

@@ -30,11 +30,18 @@ def find_reusable_content(
     database_names: Collection[str],
     warn: Callable[[str], None],
     excluded_names: Collection[str] = frozenset(),
+    *,
+    full: bool = False,
 ) -> ReusableContent:
     """Return the content that a snapshot of `database_names` may reuse, except the objects in `excluded_names`.
 
-    This is the base (see `find_base_snapshot`) and packs without a manifest.
+    This is the base (see `find_base_snapshot`) and packs without a manifest. A `full` snapshot may reuse nothing.
     """
+    if full:
+        # Equal content would get the name of an existing object, and so share it.
+        infos = (*repository.objects.list_objects(storage.PACKS), *repository.objects.list_objects(storage.TABLES))
+        all_names = {*excluded_names, *(info.name for info in infos)}
+        return ReusableContent(None, OrphanPacks(repository, {}, warn), all_names)
     packs = {pack: info for pack, info in repository.list_packs().items() if info.name not in excluded_names}
     pack_sizes = {pack: info.size for pack, info in packs.items()}
     manifests, base = _read_manifests_until_base(
@@ -143,8 +150,8 @@ def _find_usable_packs(manifest: Manifest, pack_sizes: Mapping[str, int], warn: 
             usable_packs.add(bytes.fromhex(pack.digest))
         else:
             warn(
-                f"pack {pack.digest} of snapshot {manifest.snapshot_id} is missing, damaged or about to be removed; "
-                "its pages are read again"
+                f"pack {pack.digest} of snapshot {manifest.snapshot_id} is missing, damaged, archived or about to be "
+                "removed; its pages are read again"
             )
     return usable_packs
 

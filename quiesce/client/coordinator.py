@@ -21,6 +21,7 @@ from quiesce.client.connections import ConnectionPool, Request, Response, split_
 from quiesce.errors import (
     DeadlineExceeded,
     FileUnusable,
+    FullBackupUnsupported,
     JobTakenOver,
     NotAllowed,
     NotAuthenticated,
@@ -259,6 +260,7 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         cluster_id: str = "",
         drain: Drain.ValueType = DRAIN_AUTO,
         create_repository: bool = False,
+        full: bool = False,
     ) -> AsyncIterator[JobProgress]:
         """Start a backup and yield its progress.
 
@@ -273,9 +275,11 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             cluster_id: refuse the backup if the coordinator belongs to another cluster; empty: no check.
             drain: whether to drain the replica (default: only if the cluster can spare one).
             create_repository: create the repository even if it held snapshots of this cluster before.
+            full: read and upload all records, and share no object with other snapshots.
 
         Raises:
             WrongCluster, LeaseInUse, ClusterDegraded, UnknownNode, RepositoryUnusable, ...: the backup was refused.
+            FullBackupUnsupported: an old coordinator ignores `full`. Its job continues as an incremental backup.
         """
         request = arguments.build_message(
             backup_pb2.CreateBackupRequest,
@@ -288,13 +292,15 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
             cluster_id=cluster_id,
             drain=drain,
             create_repository=create_repository,
+            full=full,
             # If this request is repeated after a lost answer, it follows the job that the first request started.
             request_id=uuid.uuid4().hex,
         )
         return self._follow_job_progress(
             self._stream_with_failover(
                 lambda stub: stub.Create, request, "the backup", idempotency=Idempotency.IDEMPOTENT
-            )
+            ),
+            full=full,
         )
 
     async def preview(
@@ -323,7 +329,7 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
         return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the job")
 
     async def _follow_job_progress(
-        self, stream: AsyncGenerator[JobProgress, None]
+        self, stream: AsyncGenerator[JobProgress, None], *, full: bool = False
     ) -> AsyncGenerator[JobProgress, None]:
         """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
         job_id, disconnected_s = "", 0.0
@@ -332,6 +338,8 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
                 async with contextlib.aclosing(stream):
                     async for progress in stream:
                         job_id, disconnected_s = progress.job.id, 0.0
+                        if full and not progress.job.full:
+                            raise FullBackupUnsupported(process=f"the coordinator of job {job_id}")
                         yield progress
                 return
             except (NotLeading, JobTakenOver, Unavailable, DeadlineExceeded) as error:

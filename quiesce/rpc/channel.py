@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from pathlib import Path
 
 import grpc.aio
@@ -34,6 +35,8 @@ def open_channel(
     check_connection_allowed(address, credentials)
     # Use a separate subchannel pool, because clients of different clusters must not share back-off.
     options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+    # `https_proxy` is meant for buckets and webhooks. Only `grpc_proxy` applies to the cluster.
+    options.append(("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))))  # noqa: SIM112 - gRPC's name
     if not credentials["ca"]:
         return grpc.aio.insecure_channel(address, options=options)
     authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))

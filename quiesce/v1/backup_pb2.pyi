@@ -102,6 +102,7 @@ class Job(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     REREAD_WHY_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     state: Global___JobState.ValueType
     step: _builtins.str
@@ -146,6 +147,8 @@ class Job(_message.Message):
     """Number of voters in the cluster, healthy or not."""
     reread_why: _builtins.str
     """Not empty: the pages did not match the rolling checksums in this way, so the replica read all records again."""
+    full: _builtins.bool
+    """See `CreateBackupRequest.full`."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]: ...
     @_builtins.property
@@ -183,10 +186,11 @@ class Job(_message.Message):
         replicas: _builtins.int = ...,
         reread_why: _builtins.str = ...,
         clients: _latency_pb2.ClientImpact | None = ...,
+        full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drained", b"drained", "drained_why", b"drained_why", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_why", b"reread_why", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "confirmed_nodes", b"confirmed_nodes", "diverged_nodes", b"diverged_nodes", "drained", b"drained", "drained_why", b"drained_why", "ended_ms", b"ended_ms", "epoch", b"epoch", "error_message", b"error_message", "error_reason", b"error_reason", "events", b"events", "full", b"full", "id", b"id", "node_id", b"node_id", "policy", b"policy", "replicas", b"replicas", "repository", b"repository", "reread_why", b"reread_why", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -232,6 +236,7 @@ class CreateBackupRequest(_message.Message):
     DRAIN_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
@@ -254,6 +259,10 @@ class CreateBackupRequest(_message.Message):
     """Create the repository even if this cluster has published snapshots there and the directory is now empty. Otherwise
     such a backup is refused with REPOSITORY_MISSING, because the file system may not be mounted. The new repository
     gets the locks of the old one. An encrypted one is never created this way. Needs RIGHT_PROTECTION.
+    """
+    full: _builtins.bool
+    """Read and upload all records, and share no object with other snapshots. Coordinators before version 0.3.0 ignore
+    this, so check `Job.full`.
     """
     request_id: _builtins.str
     """An id that the caller chooses for each backup, at most 100 characters. If the answer is lost, repeat the request
@@ -278,11 +287,12 @@ class CreateBackupRequest(_message.Message):
         drain: Global___Drain.ValueType = ...,
         cluster_id: _builtins.str = ...,
         create_repository: _builtins.bool = ...,
+        full: _builtins.bool = ...,
         request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "node_id", b"node_id", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "full", b"full", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "node_id", b"node_id", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -917,6 +917,7 @@ class TakeSnapshotRequest(_message.Message):
     FENCE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -925,6 +926,8 @@ class TakeSnapshotRequest(_message.Message):
     fence: _builtins.int
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
+    full: _builtins.bool
+    """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -944,10 +947,11 @@ class TakeSnapshotRequest(_message.Message):
         fence: _builtins.int = ...,
         max_response_bytes: _builtins.int = ...,
         protection: Global___RepositoryProtection | None = ...,
+        full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "fence", b"fence", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -982,6 +986,7 @@ class SnapshotProgress(_message.Message):
     BYTES_UPLOADED_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -992,6 +997,8 @@ class SnapshotProgress(_message.Message):
     records: _builtins.int
     manifest_draft: _builtins.bytes
     """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
+    full: _builtins.bool
+    """The worker makes a full snapshot. Nodes before version 0.3.0 ignore the request for one, and never set this."""
     def __init__(
         self,
         *,
@@ -1003,10 +1010,11 @@ class SnapshotProgress(_message.Message):
         bytes_uploaded: _builtins.int = ...,
         records: _builtins.int = ...,
         manifest_draft: _builtins.bytes = ...,
+        full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "full", b"full", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

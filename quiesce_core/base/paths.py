@@ -22,6 +22,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 # Characters that need no escape in any tool for object stores. The first one prevents `.` and `..`.
 _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
+_ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)/*", re.ASCII | re.IGNORECASE)
 # No comma, because it separates addresses in lists.
 _PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
 _BUCKET_OPTIONS = ("endpoint", "region", "as-of", "profile")
@@ -217,7 +218,7 @@ def _parse_bucket_address(text: str) -> Bucket:
     prefix = [part for part in parts.path.split("/") if part]
     if not all(map(_PREFIX_PART.fullmatch, prefix)):
         raise build_address_error("names in a bucket consist of letters, digits and . _ = + -")
-    endpoint = _parse_endpoint(options.get("endpoint", ""))
+    endpoint = parse_endpoint(options.get("endpoint", ""))
     if endpoint is None:
         raise build_address_error("the endpoint has the form https://HOST:PORT")
     if "profile" in options and _PROFILE_NAME.fullmatch(options["profile"]) is None:
@@ -231,16 +232,12 @@ def _parse_bucket_address(text: str) -> Bucket:
     )
 
 
-def _parse_endpoint(text: str) -> str | None:
+def parse_endpoint(text: str) -> str | None:
     """Return the address of a server without a slash at its end, or None if it is invalid."""
     if not text:
         return ""
-    parts = urlsplit(text)
-    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
-        return None
-    if parts.path.strip("/") or parts.query or parts.fragment:
-        return None
-    return f"{parts.scheme}://{parts.netloc}"
+    match = _ENDPOINT.fullmatch(text)
+    return f"{match[1].lower()}://{match[2]}" if match and int(match[3] or 0) <= 65_535 else None
 
 
 def _strip_file_scheme(address: str) -> str:

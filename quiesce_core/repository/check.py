@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 import msgspec
 
-from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
 from quiesce_core.repository import markers, storage
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
@@ -114,6 +114,9 @@ def check_repository(
     complete_sizes = {
         pack: size for pack, size in needed_sizes.items() if pack in stored_packs and stored_packs[pack].size == size
     }
+    for pack, archive_error in _find_archived_packs(repository, complete_sizes).items():
+        damages.append(ObjectDamage(storage.format_pack_name(pack), archive_error, needed_by[pack]))
+        del complete_sizes[pack]
     read_bytes, total_bytes = 0, sum(complete_sizes.values())
     cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
     known_damaged = markers.read_damaged_objects(repository.objects)
@@ -161,6 +164,20 @@ def _check_user_tables(repository: Repository, manifests: list[Manifest]) -> Ite
             read_user_table(repository, snapshots[0])
         except DamagedObject as error:
             yield ObjectDamage(name, error, [snapshot.snapshot_id for snapshot in snapshots])
+
+
+def _find_archived_packs(repository: Repository, packs: Iterable[str]) -> dict[str, ObjectArchived]:
+    """Return those of the packs that are archived and not thawed, each with its error."""
+    archived_names, errors = repository.objects.list_archived_objects(storage.PACKS), {}
+    for pack in packs:
+        if (name := storage.format_pack_name(pack)) in archived_names:
+            try:
+                repository.objects.get_range(name, 0, 1)
+            except ObjectArchived as error:
+                errors[pack] = error
+            except (DamagedObject, FileNotFoundError):
+                continue  # the other steps of a check find this
+    return errors
 
 
 def _select_next_packs(pack_sizes: dict[str, int], cursors: MarkerStore[CheckCursor], min_bytes: float) -> list[str]:

@@ -65,7 +65,7 @@ def copy_snapshot(
 ) -> bool:
     """Copy a snapshot with the results of its restore drills. Return False if the target has it already.
 
-    A damaged manifest in the target is replaced, and so are packs that are known to be damaged.
+    A damaged manifest in the target is replaced, and so are packs that are known to be damaged, or are archived.
 
     `progress` gets the number of objects done, and their total. After a failure, the call can be repeated. It continues
     with the missing objects. `throttle` applies to the bytes of the packs, on average: each pack is transferred at
@@ -126,14 +126,21 @@ def _copy_objects(
 ) -> None:
     target_pack_sizes, total = target.list_pack_sizes(), len(manifest.packs) + 1
     damaged_names = markers.read_damaged_objects(target.objects)
+    archived_names = target.list_archived_objects()
+
+    def copy_object(name: str, digest: str, size: int) -> None:
+        # A thawed object can be read now, but only for some days.
+        store = target.replace_content_addressed if name in archived_names else target.put_content_addressed
+        store(name, source.get_verified(name, digest, size))
+
     for name, table in list_snapshot_tables(manifest).items():
-        target.put_content_addressed(name, source.get_verified(name, table.digest, table.size))
+        copy_object(name, table.digest, table.size)
     for done, pack in enumerate(manifest.packs, 1):
         writer_lease.renew_if_due()
         name = storage.format_pack_name(pack.digest)
-        if target_pack_sizes.get(pack.digest) != pack.size or name in damaged_names:
+        if target_pack_sizes.get(pack.digest) != pack.size or name in damaged_names or name in archived_names:
             throttle.consume(pack.size)
-            target.put_content_addressed(name, source.get_verified(name, pack.digest, pack.size))
+            copy_object(name, pack.digest, pack.size)
         progress(done + 1, total)
     markers.update_damaged_objects(target.objects, (), list_snapshot_objects(manifest), clock_ms())
 

@@ -130,6 +130,10 @@ class EncryptedStore:
             if (name := self._decrypt_name(info.name)) is not None:
                 yield info._replace(name=name, size=_to_plaintext_length(info.size))
 
+    def list_archived_objects(self, prefix: str) -> set[str]:
+        """Return the names of the archived objects below `prefix/`."""
+        return set(filter(None, map(self._decrypt_name, self.inner.list_archived_objects(prefix))))
+
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist."""
         self.refuse_if_read_only()

@@ -285,9 +285,13 @@ class WriterLease:
 
 
 def find_unreusable_objects(repository: Repository) -> frozenset[str]:
-    """Return the objects that a new snapshot must not use: they are garbage, damaged or being removed."""
+    """Return the objects that a new snapshot must not use: they are garbage, damaged, archived or being removed."""
     return frozenset(
-        (*read_newest_garbage_list(repository.objects).objects, *markers.find_unusable_objects(repository.objects))
+        (
+            *read_newest_garbage_list(repository.objects).objects,
+            *markers.find_unusable_objects(repository.objects),
+            *repository.list_archived_objects(),
+        )
     )
 
 

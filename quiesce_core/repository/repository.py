@@ -410,7 +410,7 @@ class Repository:
         """Store an object whose name is the digest of its content. Return False if it exists and is undamaged."""
         if self.objects.put_if_absent(name, data):
             return True
-        # Compare the contents. A damaged copy must not become part of another snapshot.
+        # Compare the contents. A damaged or archived copy must not become part of another snapshot.
         with contextlib.suppress(DamagedObject, FileNotFoundError):
             if self.objects.get(name, len(data)) == data:
                 return False
@@ -448,6 +448,10 @@ class Repository:
             (storage.parse_pack_name(info.name), info) for info in self.objects.list_objects(storage.PACKS)
         )
         return {pack: info for pack, info in digests_and_infos if pack is not None}
+
+    def list_archived_objects(self) -> set[str]:
+        """Return the names of the packs and page tables in an archive class. Thawed ones count, too."""
+        return self.objects.list_archived_objects(storage.PACKS) | self.objects.list_archived_objects(storage.TABLES)
 
     def list_pack_sizes(self) -> dict[str, int]:
         """Return the lengths in bytes of all packs in the repository, by their digests."""

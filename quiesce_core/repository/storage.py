@@ -84,6 +84,9 @@ class ObjectStore(Protocol):
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order, including damaged ones."""
 
+    def list_archived_objects(self, prefix: str) -> set[str]:
+        """Return the names of the objects below `prefix/` that the storage has archived, even if they are thawed."""
+
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist. Its absence is then durable, too."""
 
@@ -217,6 +220,10 @@ class DirectoryStore:
                     raise RepositoryUnusable(repository=self.location, detail=detail)
                 if is_object_name(name):
                     yield ObjectInfo(name, file_stat.st_size, file_stat.st_mtime_ns // 1_000_000)
+
+    def list_archived_objects(self, prefix: str) -> set[str]:  # noqa: ARG002
+        """Return nothing: a directory has no archive classes."""
+        return set()
 
     def _walk_files(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
         """Yield the names and states of all files below a folder."""

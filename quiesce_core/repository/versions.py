@@ -10,59 +10,31 @@ manifest. Snapshots share packs. So a later snapshot extends the locks of the pa
 
 from __future__ import annotations
 
-import functools
-import os
-import ssl
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-import botocore.session
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
-
 from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import Bucket
-from quiesce_core.repository.bucket import REMEDIES, BucketStore, read_file_credentials
+from quiesce_core.repository.bucket import BucketStore
+from quiesce_core.repository.s3_connection import API_THREADS, S3Connection, get_error_code
 from quiesce_core.repository.storage import MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
 
 if TYPE_CHECKING:
     from obstore import GetOptions, GetResult
-
-_THREADS = 8
-_CONFIG = Config(
-    connect_timeout=5, read_timeout=30, max_pool_connections=_THREADS, retries={"mode": "standard", "max_attempts": 8}
-)
-_REMEDIES = {
-    **REMEDIES,
-    "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
-    "AccessDenied": "the credentials lack a right for the versions or the locks of objects",
-}
-
-
-@functools.lru_cache(maxsize=16)
-def _connect(endpoint: str, region: str, credentials: tuple[tuple[str, str], ...]) -> Any:
-    """Return a client. Without credentials, the library searches the same places for them as obstore."""
-    region = region or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
-    keys = {f"aws_{key}": value for key, value in credentials}
-    # The library has its own list of authorities. obstore trusts those of the machine, or in the file of SSL_CERT_FILE.
-    ca_file = ssl.get_default_verify_paths().cafile
-    return botocore.session.get_session().create_client(
-        "s3", region_name=region, endpoint_url=endpoint or None, config=_CONFIG, verify=ca_file, **keys
-    )
+    from obstore.store import S3Store
 
 
 class BucketVersions:
     """The versions of the objects below the prefix of a bucket."""
 
     def __init__(self, bucket: Bucket) -> None:
-        self._bucket = bucket
-        self._client = _connect(bucket.endpoint, bucket.region, read_file_credentials(bucket.profile))
+        self._connection = S3Connection(bucket)
 
     def check_lockable(self) -> None:
         """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
-        self._call_s3("get_object_lock_configuration")
+        self._connection.call_api("get_object_lock_configuration")
 
     def lock(self, names: Iterable[str], until_ms: int) -> None:
         """Lock the newest versions of objects until a time in Unix milliseconds. A lock never becomes shorter.
@@ -75,32 +47,32 @@ class BucketVersions:
 
         def put_retention(name: str) -> None:
             try:
-                self._call_s3("put_object_retention", name, Retention=retention)
+                self._connection.call_api("put_object_retention", name, Retention=retention)
             except RepositoryUnusable:
                 # Servers refuse to shorten a lock.
                 if self._read_lock_end_ms(name) < until_ms:
                     raise
 
-        with ThreadPoolExecutor(_THREADS, thread_name_prefix="locks") as pool:
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
             list(pool.map(put_retention, names))
 
     def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
         """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""
-        with ThreadPoolExecutor(_THREADS, thread_name_prefix="locks") as pool:
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
             yield from zip(names, pool.map(self._read_lock_end_ms, names), strict=True)
 
     def _read_lock_end_ms(self, name: str) -> int:
         try:
-            response = self._call_s3("get_object_retention", name)
+            response = self._connection.call_api("get_object_retention", name)
         except RepositoryUnusable as error:
-            if _get_error_code(error.__cause__) == "NoSuchObjectLockConfiguration":
+            if get_error_code(error) == "NoSuchObjectLockConfiguration":
                 return 0
             raise
         return int(response["Retention"]["RetainUntilDate"].timestamp() * 1000)
 
     def list_objects_as_of(self, folder: str, as_of: datetime) -> dict[str, ObjectInfo]:
         """Return the objects in a folder as they were at a time, by name. `version` is the id to read an object."""
-        key_prefix = f"{self._bucket.prefix}/" if self._bucket.prefix else ""
+        key_prefix = self._connection.key_prefix
         newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
         for page in self._iter_version_pages(key_prefix + folder):
             # Of two versions with the same time, the first one in the list is newer.
@@ -123,30 +95,17 @@ class BucketVersions:
                 newest_versions[name] = modified, info
                 if len(newest_versions) > MAX_LISTED_OBJECTS:
                     detail = f"{folder} contains more than {MAX_LISTED_OBJECTS} objects"
-                    raise RepositoryUnusable(repository=str(self._bucket), detail=detail)
+                    raise RepositoryUnusable(repository=self._connection.location, detail=detail)
         return {name: info for name, (_, info) in newest_versions.items() if info is not None}
 
     def _iter_version_pages(self, prefix: str) -> Iterator[dict[str, Any]]:
         continuation: dict[str, str] = {}
         while True:
-            page = self._call_s3("list_object_versions", Prefix=prefix, **continuation)
+            page = self._connection.call_api("list_object_versions", Prefix=prefix, **continuation)
             yield page
             if not page.get("IsTruncated"):
                 return
             continuation = {"KeyMarker": page["NextKeyMarker"], "VersionIdMarker": page["NextVersionIdMarker"]}
-
-    def _call_s3(self, method: str, name: str = "", **arguments: Any) -> Any:
-        if name:
-            arguments["Key"] = f"{self._bucket.prefix}/{name}".lstrip("/")
-        try:
-            return getattr(self._client, method)(Bucket=self._bucket.name, **arguments)
-        except (ClientError, BotoCoreError) as error:
-            detail = f"{_REMEDIES.get(_get_error_code(error), error)} ({f'{method} {name}'.strip()})"
-            raise RepositoryUnusable(repository=str(self._bucket), detail=detail) from error
-
-
-def _get_error_code(error: BaseException | None) -> str:
-    return str(error.response["Error"]["Code"]) if isinstance(error, ClientError) else ""
 
 
 class AsOfStore(BucketStore):
@@ -169,8 +128,8 @@ class AsOfStore(BucketStore):
             self._folders[folder] = self._versions.list_objects_as_of(folder, self._as_of)
         return self._folders[folder]
 
-    def _get_object(self, name: str, options: GetOptions) -> GetResult:
-        return super()._get_object(name, {**options, "version": self._get_object_info(name).version})
+    def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
+        return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes."""

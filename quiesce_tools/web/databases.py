@@ -23,6 +23,7 @@ from starlette.responses import Response, StreamingResponse
 
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
+from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_TRANSFERS
 from quiesce.sql.catalog import Catalog
 from quiesce.text import format_amount
@@ -235,7 +236,10 @@ async def _import_request_body(request: WebRequest, client: ImportClient) -> Imp
         def run_import() -> ImportReport:
             return asyncio.run(import_database(client, path, request.session.database, options))
 
-        return await asyncio.get_running_loop().run_in_executor(_transfer_pool, run_import)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(_transfer_pool, run_import)
+        except QuiesceError as error:
+            raise error.replace_in_fields(str(path), "The body of the request") from error
 
 
 async def handle_export(request: WebRequest) -> Response:

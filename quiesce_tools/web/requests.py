@@ -22,8 +22,10 @@ from quiesce.errors import (
     DatabaseExists,
     DeadlineExceeded,
     DuplicateKey,
+    DuplicateKeyInExport,
     FileUnusable,
     InvalidStatement,
+    MalformedExport,
     NotAllowed,
     NotAuthenticated,
     QuiesceError,
@@ -32,6 +34,8 @@ from quiesce.errors import (
     StaleVersion,
     StatementNotSupported,
     StatementTooLarge,
+    TruncatedExport,
+    UnfitRecordInExport,
     UnknownDatabase,
     UnknownRecord,
 )
@@ -278,11 +282,13 @@ def build_json_response(
 # The HTTP status of an error that is not retryable, and OrientDB's class for it. Clients read the class from the
 # beginning of the text. The first match counts.
 _CORE = "com.orientechnologies.orient.core"
+_INVALID_EXPORT_ERRORS = (MalformedExport, TruncatedExport, FileUnusable, DuplicateKeyInExport, UnfitRecordInExport)
 _ERROR_MAPPINGS: list[tuple[tuple[type[QuiesceError], ...], HTTPStatus, str]] = [
     ((NotAuthenticated, NotAllowed), HTTPStatus.UNAUTHORIZED, f"{_CORE}.exception.OSecurityAccessException"),
     ((StaleVersion,), HTTPStatus.CONFLICT, f"{_CORE}.exception.OConcurrentModificationException"),
     ((UnknownRecord,), HTTPStatus.NOT_FOUND, f"{_CORE}.exception.ORecordNotFoundException"),
     ((InvalidStatement, StatementNotSupported), HTTPStatus.BAD_REQUEST, "Error parsing query"),
+    (_INVALID_EXPORT_ERRORS, HTTPStatus.BAD_REQUEST, f"{_CORE}.db.tool.ODatabaseImportException"),
     ((DuplicateKey,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.storage.ORecordDuplicatedException"),
     ((ConstraintViolated,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OValidationException"),
     ((UnknownDatabase,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OStorageException"),

@@ -146,7 +146,28 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         breaks="a snapshot is published in a repository that was replaced during the backup",
         kill="pytest tests/unit/coordinator/repositories/test_known_repositories.py -k replaced",
         where="coordinator.repositories.access:Repositories.publish_snapshot",
-        changes={"open_repository(location, expected)": "open_repository(location, ANY_PROTECTION)"},
+        changes={"self._open_repository(location, expected)": "self._open_repository(location, ANY_PROTECTION)"},
+    ),
+    Mutant(
+        "archived-packs-are-shared",
+        breaks="a new snapshot needs packs that cannot be read",
+        kill="pytest tests/unit/quiesce_core/repository/test_bucket.py -k not_reused",
+        where="quiesce_core.repository.garbage:find_unreusable_objects",
+        changes={"repository.list_archived_objects()": "()"},
+    ),
+    Mutant(
+        "refused-credentials-stay",
+        breaks="a backup fails although its credentials were renewed",
+        kill="pytest tests/unit/quiesce_core/repository/test_bucket_settings.py -k renewed",
+        where="quiesce_core.repository.s3_connection:S3Connection._send",
+        changes={"self._settings_cache.renew(settings)": "settings"},
+    ),
+    Mutant(
+        "old-node-ignores-full",
+        breaks="an incremental snapshot is reported as a full one",
+        kill="pytest tests/unit/coordinator/backup/test_service.py -k old_nodes",
+        where="coordinator.backup.runner:BackupRunner._upload_pages",
+        changes={"request.full and not progress.full": "False"},
     ),
     Mutant(
         "a-new-address-is-unprotected",
@@ -160,7 +181,7 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         breaks="a caller makes the coordinator and the nodes write all records to a path of his choice",
         kill="pytest tests/unit/coordinator/schedule/test_policies.py -k policy_must_name",
         where="coordinator.repositories.access:resolve_repository",
-        changes={"name in repositories.values()": "True"},
+        changes={"address in repositories.values()": "True"},
     ),
     Mutant(
         "missing-mount-becomes-a-repository",

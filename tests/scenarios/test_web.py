@@ -207,7 +207,8 @@ def test_an_import_fills_an_empty_database(web: Web) -> None:
     export = (EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()
     assert web.ask("POST", "/database/orders/plocal")[0] == 200
     broken = web.ask("POST", "/import/orders", export[: len(export) // 2])
-    assert (broken[0], "errors" in broken[1]) == (500, True)
+    assert broken[0] == 400
+    assert "The body of the request ends too early" in broken[1]["errors"][0]["content"]
     assert web.ask("POST", "/import/orders", export)[0] == 200
     classes = {one["name"]: one["records"] for one in web.ask("GET", "/database/orders")[1]["classes"]}
     assert classes["OUser"] == 4

@@ -75,6 +75,7 @@ from quiesce_tools.json_forms import format_job_state, job_to_json, summary_to_j
     show_default=True,
     help=DRAIN_HELP,
 )
+@click.option("--full", is_flag=True, help="Upload all records again, and share no data with older snapshots.")
 @click.option("--create-repository", is_flag=True, help="Create a lost plain repository again, with its locks.")
 @click.option("--dry-run", is_flag=True, help="Only show which replica would be used, and why.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end. Use `quiesce jobs watch` to follow the backup.")
@@ -89,6 +90,7 @@ def run_backup(
     rate_limit: int | None,
     latency_budget_ms: int | None,
     drain: str,
+    full: bool,
     create_repository: bool,
     dry_run: bool,
     detach: bool,
@@ -116,6 +118,7 @@ def run_backup(
             latency_budget_ms=latency_budget_ms or 0,
             drain=drain_mode,
             create_repository=create_repository,
+            full=full,
         )
         if detach:
             job = next(responses).job

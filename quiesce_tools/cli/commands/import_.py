@@ -202,8 +202,7 @@ def spool_stdin_to_file() -> Iterator[Path]:
             _copy_input(sys.stdin.buffer, file)
             yield path
         except QuiesceError as error:
-            fields = {name: text.replace(str(path), "standard input") for name, text in error.fields.items()}
-            raise type(error)(**fields) from error
+            raise error.replace_in_fields(str(path), "standard input") from error
 
 
 def _copy_input(source: IO[bytes], file: IO[bytes]) -> None:

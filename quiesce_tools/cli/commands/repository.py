@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from quiesce.client import Snapshots
 from quiesce.errors import (
     FileUnusable,
     InvalidRequest,
+    ObjectArchived,
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
@@ -169,7 +171,9 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
             "Only the recovery kit opens this repository, so backups fail. "
             f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
         )
-    _report_and_raise_damages(output, report.damages, f"Next step: `quiesce repository repair {repository}`")
+    is_only_archived = all(isinstance(damage.error, ObjectArchived) for damage in report.damages)
+    next_step = "thaw these objects" if is_only_archived else f"`quiesce repository repair {shlex.quote(repository)}`"
+    _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
 
 
 @repository_group.command("stats")

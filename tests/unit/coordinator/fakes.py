@@ -222,6 +222,8 @@ class FakeCluster(FakeDocuments):
         self.worker_may_end = asyncio.Event()
         self.worker_may_end.set()
         self.worker_stopped = 0
+        self.snapshot_requests: list[node_pb2.TakeSnapshotRequest] = []
+        self.supports_full = True
         # While it waits it reads all the time.
         self.worker_reads_on = False
         # By node: the content id of what it holds, where it is not that of nothing.
@@ -386,11 +388,13 @@ class FakeCluster(FakeDocuments):
         self, node_id: int, request: node_pb2.TakeSnapshotRequest, *, idle_s: float = 60.0
     ) -> AsyncIterator[node_pb2.SnapshotProgress]:
         self._called("take_snapshot")
+        self.snapshot_requests.append(request)
+        full = request.full and self.supports_full
         self.rates[node_id].append((request.epoch, request.fence, request.rate_limit))
         try:
             for done in range(3):
                 uploading = node_pb2.SnapshotProgress.PHASE_UPLOADING
-                yield node_pb2.SnapshotProgress(phase=uploading, pages_done=done, pages_total=3)
+                yield node_pb2.SnapshotProgress(phase=uploading, pages_done=done, pages_total=3, full=full)
             for read in itertools.count():
                 if not self.worker_reads_on or self.worker_may_end.is_set():
                     break
@@ -402,7 +406,9 @@ class FakeCluster(FakeDocuments):
                 raise error
             content = self.held.get(node_id, NOTHING)
             manifest = make_draft(request.repository, request.snapshot_id, node_id, request.epoch, content)
-            yield node_pb2.SnapshotProgress(phase=node_pb2.SnapshotProgress.PHASE_DONE, manifest_draft=manifest)
+            yield node_pb2.SnapshotProgress(
+                phase=node_pb2.SnapshotProgress.PHASE_DONE, manifest_draft=manifest, full=full
+            )
         finally:
             self.worker_stopped += 1
 

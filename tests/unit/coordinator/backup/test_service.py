@@ -211,6 +211,36 @@ async def test_failure_is_typed_and_releases_lease(
         await collect(client.watch(job.id))
 
 
+async def test_full_backup_is_refused_by_old_nodes(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
+) -> None:
+    coordinator, client = running
+    cluster.supports_full = False
+    with pytest.raises(errors.FullBackupUnsupported, match="because node"):
+        await collect(client.create(full=True))
+    assert cluster.lease is None
+    assert await coordinator.snapshots.list() == []
+
+
+async def test_client_notices_a_coordinator_that_ignores_full(
+    running: tuple[Coordinator, AsyncBackups], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin_job = jobs.begin_job
+    monkeypatch.setattr(jobs, "begin_job", lambda request, *rest: begin_job(replace(request, full=False), *rest))
+    with pytest.raises(errors.FullBackupUnsupported, match="because the coordinator"):
+        await collect(running[1].create(full=True))
+
+
+async def test_https_proxy_does_not_capture_calls(
+    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    monkeypatch.delenv("no_proxy", raising=False)
+    async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
+        await coordinator.jobs.ready.wait()
+        assert await client.list() == []
+
+
 async def test_backup_continues_on_another_replica(
     running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
@@ -453,7 +483,7 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: FakeCluster, tmp
     repository = new_repository(tmp_path)
     async with serving(cluster, repository) as (one, client), serving(cluster, repository, "two"):
         await one.jobs.ready.wait()
-        creating = asyncio.create_task(collect(client.create(lease_ms=60_000)))
+        creating = asyncio.create_task(collect(client.create(lease_ms=60_000, full=True)))
         await until(lambda: "take_snapshot" in cluster.calls)
         left = one.jobs._runner
         assert left is not None
@@ -464,6 +494,7 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: FakeCluster, tmp
     assert seen[-1].job.id == left.job.id
     assert seen[-1].job.state == backup_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [seen[-1].job.node_id], "no second lease was needed"
+    assert [request.full for request in cluster.snapshot_requests] == [True, True]
     assert cluster.lease is None
 
 

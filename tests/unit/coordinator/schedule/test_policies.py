@@ -188,6 +188,11 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
     assert await client.list() == []
 
 
+def test_midnight_is_stored_as_daily() -> None:
+    message = policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="@midnight"))
+    assert spec_from_message(message).cron == "@daily"
+
+
 async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     await client.create(make_policy_spec())

@@ -154,6 +154,7 @@ def take_snapshot(
     cluster_id: str = "c1",
     node_id: int = 2,
     publish: bool = True,
+    full: bool = False,
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
     """Make a snapshot of the store as it is, as the worker's main function does."""
@@ -162,7 +163,7 @@ def take_snapshot(
     names = databases or tuple(database.name for database in store.list_databases())
     writing = WriterLease(opened, snapshot_id, clock_ms)
     known = find_reusable_content(
-        opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names
+        opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
     )
     maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
     request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")

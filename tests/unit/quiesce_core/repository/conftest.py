@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from quiesce_core.repository import Repository
+from quiesce_core.repository import Repository, bucket, s3_connection
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.reader import SnapshotContents
+from tests.s3_proxy import Proxy, running_proxy
 from tests.s3_server import S3Server, running_s3
 from tests.unit.nodes.worker.snapshots import MemoryStore
 
@@ -24,6 +26,16 @@ def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     with running_s3(tmp_path_factory.mktemp("s3")) as server:
         yield server
+
+
+@pytest.fixture
+def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    monkeypatch.setattr(bucket, "_FIRST_PAUSE_S", 0.001)
+    pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
+    for requests in ("_RETRY", "_PACK_RETRY"):
+        monkeypatch.setattr(s3_connection, requests, {"max_retries": 3, "backoff": pauses})
+    with running_proxy(s3.endpoint) as running:
+        yield running
 
 
 # One process of pytest-xdist runs all tests that need the server.

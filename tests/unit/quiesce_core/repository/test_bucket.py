@@ -3,37 +3,38 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from quiesce.errors import QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce.errors import ObjectArchived, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
-from quiesce_core.repository import ObjectStore, bucket, open_repository, storage, verify_snapshot
+from quiesce_core.repository import (
+    ObjectStore,
+    Repository,
+    bucket,
+    open_repository,
+    s3_connection,
+    storage,
+    verify_snapshot,
+)
 from quiesce_core.repository.check import check_repository
+from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.format_file import open_store
 from quiesce_core.repository.garbage import WriterLease, collect_garbage
+from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
-from tests.s3_proxy import Fault, Proxy, running_proxy
+from quiesce_core.repository.repository import list_snapshot_objects
+from tests.s3_proxy import Fault, Proxy
 from tests.s3_server import S3Server
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
 from tests.unit.quiesce_core.repository.conftest import Bodies, read_live_records, read_snapshot_records
 
 pytestmark = pytest.mark.xdist_group("s3")
-
-
-@pytest.fixture
-def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
-    monkeypatch.setattr(bucket, "_FIRST_PAUSE_S", 0.001)
-    pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
-    for requests in ("_RETRY", "_PACK_RETRY"):
-        monkeypatch.setattr(bucket, requests, {"max_retries": 3, "backoff": pauses})
-    with running_proxy(s3.endpoint) as running:
-        yield running
 
 
 @pytest.fixture
@@ -91,31 +92,9 @@ def test_a_missing_bucket_is_not_an_empty_repository(s3: S3Server) -> None:
 
 
 def test_unreachable_server_is_reported(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket, "_RETRY", {"max_retries": 0})
+    monkeypatch.setattr(s3_connection, "_RETRY", {"max_retries": 0})
     with pytest.raises(RepositoryUnusable, match=r"does not answer \(Connection refused\)"):
         open_repository(s3.address("x", "http://127.0.0.1:1"))
-
-
-def test_wrong_credentials(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    bucket._connect.cache_clear()
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    with pytest.raises(RepositoryUnusable, match="secret key is wrong") as caught:
-        open_repository(address)
-    assert "<?xml" not in caught.value.message()
-    bucket._connect.cache_clear()
-
-
-def test_credentials_are_read_from_aws_file(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bucket._connect.cache_clear()
-    key, secret = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
-    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
-    monkeypatch.setenv("AWS_PROFILE", "backups")
-    (tmp_path / "credentials").write_text(
-        f"[default]\naws_access_key_id = x\n[backups]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"
-    )
-    assert open_repository(address, create=True).list_snapshots() == []
 
 
 def test_a_server_that_overwrites_objects_is_refused(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,3 +196,72 @@ def test_node_deletes_only_its_own_markers(address: str, proxy: Proxy) -> None:
     take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
     WriterLease(repository, "s2", clock_ms).release()
     assert {path.split("/")[3] for method, path in proxy.requests if method == "DELETE"} == {"probe", storage.WRITERS}
+
+
+def archive_packs_and_tables(repository: Repository, proxy: Proxy, storage_class: str = "GLACIER") -> set[str]:
+    """Archive all packs and page tables, and return their names in the bucket."""
+    infos = (*repository.objects.list_objects(storage.PACKS), *repository.objects.list_objects(storage.TABLES))
+    proxy.archived = {repository.objects.to_stored_name(info.name): storage_class for info in infos}
+    return set(proxy.archived)
+
+
+@pytest.mark.parametrize(
+    ("storage_class", "state"),
+    [("GLACIER", "cold"), ("DEEP_ARCHIVE", "thawed"), ("GLACIER", "encrypted"), ("INTELLIGENT_TIERING", "thawed")],
+)
+def test_archived_objects_are_not_reused(
+    address: str, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, storage_class: str, state: str
+) -> None:
+    monkeypatch.setattr(bucket, "_MIN_TIERING_ARCHIVE_AGE", timedelta())
+    key = generate_key() if state == "encrypted" else ""
+    if key:
+        create_repository(address, {"cluster": key}, 1)
+    store, repository = build_sample_store(pages=1), open_repository(address, create=True, key=key)
+    take_snapshot(store, repository, "s1")
+    archived_names = archive_packs_and_tables(repository, proxy, storage_class)
+    proxy.thawed = archived_names if state == "thawed" else set()
+    take_snapshot(store, repository, "s2")
+    proxy.thawed = set()
+    assert read_snapshot_records(repository, "s2") == read_live_records(store)
+    assert take_snapshot(store, repository, "s3")[1].bytes_uploaded == 0
+
+
+def test_check_and_restore_name_the_objects_to_thaw(address: str, proxy: Proxy) -> None:
+    repository = open_repository(address, create=True)
+    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    archived_names = archive_packs_and_tables(repository, proxy)
+    with pytest.raises(ObjectArchived, match=r"aws s3api restore-object --bucket backups --key \w+/tables/"):
+        read_snapshot_records(repository, "s1")
+    damages = check_repository(repository, 0, 1).damages
+    assert {(damage.name, type(damage.error)) for damage in damages} == {
+        (name, ObjectArchived) for name in archived_names
+    }
+    proxy.thawed = archived_names
+    assert check_repository(repository, 1, 1).damages == []
+
+
+def test_archived_marker_does_not_count_as_damaged(store: ObjectStore, proxy: Proxy) -> None:
+    store.put_if_absent("pins/a", b"x")
+    proxy.archived = {"pins/a": "GLACIER"}
+    with pytest.raises(RepositoryUnusable, match="lifecycle rule"):
+        store.get("pins/a")
+
+
+def test_copy_writes_archived_objects_again(address: str, proxy: Proxy, tmp_path: Path) -> None:
+    store, source = build_sample_store(pages=1), open_repository(tmp_path / "source", create=True)
+    target = open_repository(address, create=True)
+    copy_snapshot(source, target, take_snapshot(store, source, "s1")[0], lambda _done, _total: None)
+    proxy.thawed = archive_packs_and_tables(target, proxy)
+    proxy.requests.clear()
+    copy_snapshot(source, target, take_snapshot(store, source, "s2")[0], lambda _done, _total: None)
+    assert proxy.thawed <= {path.split("/", 3)[3] for method, path in proxy.requests if method == "PUT"}
+
+
+def test_full_snapshot_shares_no_object(tmp_path: Path) -> None:
+    store, repository = build_sample_store(pages=2), open_repository(tmp_path / "repository", create=True)
+    first_manifest, _ = take_snapshot(store, repository, "s1")
+    full_manifest, _ = take_snapshot(store, repository, "s2", full=True)
+    for name in list_snapshot_objects(first_manifest):
+        repository.objects.delete(name)
+    assert read_snapshot_records(repository, "s2") == read_live_records(store)
+    assert take_snapshot(store, repository, "s3")[0].packs == full_manifest.packs

@@ -26,6 +26,7 @@ from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, publish_snapshot
+from quiesce_core.repository.s3_connection import S3Connection
 from quiesce_core.repository.versions import BucketVersions
 from quiesce_core.snapshot import Manifest
 from quiesce_tools.cli.main import run
@@ -110,14 +111,14 @@ def test_all_snapshots_restore_as_of_a_time_before_an_attack(s3: S3Server, addre
 def test_deleted_objects_are_readable_as_of_and_can_be_stored_again(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = BucketVersions._call_s3
+    real = S3Connection.call_api
 
-    def call(self: BucketVersions, method: str, name: str = "", **arguments: Any) -> Any:
+    def call(self: S3Connection, method: str, name: str = "", **arguments: Any) -> Any:
         # With a real page of 1,000 versions, this test would take long.
         size = {"MaxKeys": 2} if method == "list_object_versions" else {}
         return real(self, method, name, **arguments, **size)
 
-    monkeypatch.setattr(BucketVersions, "_call_s3", call)
+    monkeypatch.setattr(S3Connection, "call_api", call)
     store, repository = build_sample_store(pages=1), open_repository(address)
     back_up(store, repository, "s1")
     there = a_moment()
