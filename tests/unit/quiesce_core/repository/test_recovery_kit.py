@@ -26,6 +26,7 @@ from quiesce_core.server.certificates import issue_certificate
 from quiesce_tools.cli.doctor import Problem, Severity
 from quiesce_tools.cli.doctor.cluster import ClusterView, check_recovery_kit
 from quiesce_tools.cli.main import run
+from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.sampling import sample
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
 
@@ -130,6 +131,21 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
     back_up("s2")
     run_ok("snapshots verify s2 --repository ./main", "main-recovery.key")
     assert find_kit_problems() == []
+
+
+@pytest.mark.xdist_group("s3")
+def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
+    address, client = s3.address("kit", bucket=LOCKED_BUCKET), s3.client()
+    run_ok(f"repository init {address} --key-file main.key --recovery-key-file main-recovery.key --lock-days 1")
+    run_ok(f"kit write {KIT} --repository locked={address}")
+    back_up("s1", address)
+    for stored_object in client.list_objects_v2(Bucket=LOCKED_BUCKET, Prefix="kit/")["Contents"]:
+        if stored_object["Key"].split("/")[1] not in ("packs", "tables", "snapshots"):
+            client.delete_object(Bucket=LOCKED_BUCKET, Key=stored_object["Key"])
+    verify_with_kit("s1", address)
+    run_ok(f"repository repair {address}", KIT)
+    back_up("s2", address)
+    run_ok(f"snapshots verify s2 --locks --repository {address}")
 
 
 def test_kit_does_not_take_an_empty_directory_for_its_repository() -> None:
@@ -298,8 +314,9 @@ def test_files_from_windows_and_keys_from_paper_work(encoding: str) -> None:
 
 
 @pytest.mark.parametrize(("stored_prefix", "encoding"), [("", "cp1252"), ("\ufeff", "utf-8-sig")])
-def test_passphrase_from_windows_works(stored_prefix: str, encoding: str) -> None:
+def test_passphrase_from_windows_works(stored_prefix: str, encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Version 0.2.0 stored the byte order mark as a part of the passphrase."""
+    monkeypatch.setattr("quiesce_core.repository.keys._MEMORY_KIB", 64)
     create_repository("words", {"ada": f"{stored_prefix}vier Wörter zum Merken"}, 1)
     Path("typed").write_text("vier Wörter zum Merken\n", encoding, newline="\r\n")
     run_ok("repository keys test words typed")
