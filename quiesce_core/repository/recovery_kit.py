@@ -14,7 +14,7 @@ import contextlib
 import shlex
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -53,6 +53,8 @@ from quiesce_core.server.certificates import compute_fingerprints, export_author
 from quiesce_core.snapshot.containers import compute_digest
 
 DEFAULT_KIT_FILE = "recovery-kit.toml"
+# Each cluster that uses a repository has one receipt there. The coordinator reads no more than these.
+MAX_RECEIPTS = 32
 
 
 class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,8 +63,8 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
     `slots` are those that the kit's keys open. `authorities` are the fingerprints of its certificate authorities.
     """
 
-    file: str
-    written_ms: int
+    file: Annotated[str, msgspec.Meta(max_length=4_096)]
+    written_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
     address: str
     master_key_id: str
     slots: list[str]
@@ -230,7 +232,7 @@ def check_receipts(repository: Repository, address: str, trusted_certificates: b
     if repository.encrypted:
         master_key_id = repository.encrypted.keyring.master_keys[-1].id.hex()
         slots = set(read_key_slots(repository.encrypted.inner))
-    for name, _ in receipts.list_names():
+    for name, _ in receipts.list_names()[:MAX_RECEIPTS]:
         # A damaged receipt proves nothing, and the next kit replaces it.
         with contextlib.suppress(DamagedObject, UnsupportedAddress):
             if receipt := receipts.read(name):

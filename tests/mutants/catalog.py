@@ -1111,8 +1111,8 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         "an-interrupted-rotation-hides-snapshots",
         breaks="encryption: after an interrupted rotation, the old master key is used, and new snapshots seem damaged",
         kill="pytest tests/unit/quiesce_core/repository/test_encryption.py -k replayed_key_slots",
-        where="quiesce_core.repository.keys:unlock_keyring",
-        changes={"len(named_slot[1].master_keys)": "-len(named_slot[1].master_keys)"},
+        where="quiesce_core.repository.keys:open_key_slots",
+        changes={"len(slots[name].master_keys)": "-len(slots[name].master_keys)"},
     ),
     # Locks of objects in buckets.
     Mutant(

@@ -25,6 +25,7 @@ from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_BYTES, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.database_pb2 import GetDatabaseRequest
+from quiesce_core.repository.recovery_kit import MAX_RECEIPTS
 from quiesce_core.server.access import ROLE_RIGHTS
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
@@ -63,6 +64,7 @@ LIMITS = {
     "Job.confirmed_nodes": NODES,
     "Job.diverged_nodes": NODES,
     "Job.events": transitions.EVENT_LIMIT + 10,
+    "KitReceipts.receipts": MAX_RECEIPTS,
     "LatencyHistogram.calls": 400,
     "LatencyHistogram.upper_us": 400,
     "ListNextRunsResponse.runs": service.MAX_RUNS,

@@ -84,8 +84,9 @@ def write_recovery_kit(
         if repository.encrypted and is_now_plain and repository.name not in removed_names:
             detail = f"repository {repository.name} was encrypted, and is now plain. If that is intended, add"
             raise InvalidRequest(detail=f"{detail} --remove {repository.name}")
-    kept = [repository for repository in kit.repositories if repository.name not in (*removed_names, *addresses)]
-    kit, errors = update_kit(msgspec.structs.replace(kit, repositories=tuple(kept)), keys, now_ms)
+    replaced_names = {*removed_names, *addresses}
+    other_repositories = tuple(repository for repository in kit.repositories if repository.name not in replaced_names)
+    kit, errors = update_kit(msgspec.structs.replace(kit, repositories=other_repositories), keys, now_ms)
     all_repositories = sorted((*kit.repositories, *added), key=lambda repository: repository.name != DEFAULT_REPOSITORY)
     kit = msgspec.structs.replace(kit, authority=authority, repositories=tuple(all_repositories), written_ms=now_ms)
     report = write_kit(file, kit, now_ms)
