@@ -40,8 +40,8 @@ test: tools ## Run the unit tests, then the scenario tests with real processes
 	@$(BIN)/python -m tests.skipped $(REPORTS)/unit.xml $(REPORTS)/scenarios.xml
 
 # Pure code: these tests start no cluster, and need no other program.
-QUICK_TESTS := quiesce nodes/state nodes/store quiesce_core/base quiesce_core/schema quiesce_core/snapshot \
-	coordinator/backup coordinator/retention coordinator/schedule
+QUICK_TESTS := quiesce nodes/state quiesce_core/base quiesce_core/schema quiesce_core/snapshot \
+	coordinator/backup coordinator/retention
 .PHONY: unit
 unit: $(BUILT) ## Run a quick selection of the unit tests, in about a minute
 	@$(BIN)/python -m pytest $(addprefix tests/unit/,$(QUICK_TESTS)) -m "not long" -n 2 --dist loadgroup
