@@ -106,7 +106,7 @@ def make_transfers(config: CoordinatorConfig) -> TransferService:
 
 
 @contextlib.asynccontextmanager
-async def _connect_to_new_nodes(addresses: list[str]) -> AsyncIterator[AsyncAdmin]:
+async def _connect_to_restore_targets(addresses: list[str]) -> AsyncIterator[AsyncAdmin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
     async with AsyncClient(addresses, **get_daemon_credentials()) as client:
         yield client.admin
@@ -212,7 +212,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             histories=jobs.histories,
             locate=locate_repository,
             clock=clock_ms,
-            connect=_connect_to_new_nodes,
+            connect=_connect_to_restore_targets,
             idle_s=config.timeouts.stall_ms / 1000,
         )
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)

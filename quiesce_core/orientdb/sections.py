@@ -125,7 +125,7 @@ def parse_info(text: bytes) -> ExportInfo:
 
 def parse_clusters(text: bytes) -> list[RecordCluster]:
     """Parse the section `clusters`. The result is sorted by id. Raises SectionParseError."""
-    clusters = _decode_leniently(text, list[_ClusterJson])
+    clusters = _decode_with_coercion(text, list[_ClusterJson])
     for cluster in clusters:
         if not 0 <= cluster.id <= MAX_CLUSTER_ID:
             raise SectionParseError(f"cluster `{cluster.name}` has the id {cluster.id}")
@@ -144,7 +144,7 @@ def parse_schema(text: bytes) -> ExportSchema:
     classes = section.pop("classes", [])
     definitions = [
         _to_class_definition(parsed_class)
-        for parsed_class in _decode_leniently(to_json(classes).encode(), list[_ClassJson])
+        for parsed_class in _decode_with_coercion(to_json(classes).encode(), list[_ClassJson])
     ]
     unknown = JsonPairs()
     for class_json in classes:
@@ -284,7 +284,7 @@ def _parse_json_object(text: bytes) -> dict[str, Any]:
     return dict(fields)
 
 
-def _decode_leniently(text: bytes, target_type: type[T]) -> T:
+def _decode_with_coercion(text: bytes, target_type: type[T]) -> T:
     # Not strict: engines wrote some numbers and booleans as strings, and some strings as numbers or booleans.
     return _parse_or_raise(lambda data: msgspec.json.decode(data, type=target_type, strict=False), text)
 

@@ -76,14 +76,14 @@ def add_source_options(function: Decorated) -> Decorated:
         "--repository",
         type=NAMED_REPOSITORY,
         is_eager=True,
-        callback=_skip_coordinator_if_address,
+        callback=_skip_coordinator_for_repository_url,
         metavar="NAME|ADDRESS",
         help="Another repository of the coordinator, or the address of one to access directly.",
     )(function)
     return coordinator_option(function)
 
 
-def _skip_coordinator_if_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+def _skip_coordinator_for_repository_url(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     skip_address_resolution(ctx, param, value if value and _is_address(value) else None)
     return value or ""
 

@@ -98,7 +98,7 @@ class Interpreter:
         if is_destructive(statement):
             self._output.confirm_loss(lambda: describe_statement_loss(statement, self._session))
         if isinstance(statement, _RECORD_STATEMENTS):
-            run_record_statement(cast("RecordStatement", statement), self._session, self._output)
+            run_dml_statement(cast("RecordStatement", statement), self._session, self._output)
         elif isinstance(statement, _SCHEMA_STATEMENTS):
             run_schema_statement(cast("SchemaStatement", statement), self._session, self._output)
         else:
@@ -346,7 +346,7 @@ _VERBS: dict[type, str] = {
 }
 
 
-def run_record_statement(statement: RecordStatement, session: ConsoleSession, output: Output) -> None:
+def run_dml_statement(statement: RecordStatement, session: ConsoleSession, output: Output) -> None:
     """Execute a statement that changes records.
 
     Raises:
