@@ -16,8 +16,8 @@ from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
-    parse_configured_repository,
     parse_named_repositories,
+    parse_optional_repository,
     resolve_local_path,
     strip_profile,
 )
@@ -69,6 +69,8 @@ class CoordinatorConfig:
     # None: no TLS.
     certificates: Path | None
     insecure: bool
+    # None: the variable QUIESCE_KEY_FILE decides.
+    key_file: Path | None
     log_format: str
     log_level: str
 
@@ -91,10 +93,6 @@ def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
     if not addresses:
         raise InvalidConfiguration(detail=f"{key}: the address is missing")
     return addresses
-
-
-def _parse_repository(key: str, value: object) -> str:
-    return parse_configured_repository(key, value) if value != "" else ""
 
 
 def _index_profiled_addresses(addresses: Mapping[str, str]) -> dict[str, str]:
@@ -146,7 +144,7 @@ KEYS = (
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
     ),
-    ConfigKey("repository", _parse_repository, "",
+    ConfigKey("repository", parse_optional_repository, "",
         "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
     ConfigKey("repositories", parse_named_repositories, "", "Other repositories: NAME=ADDRESS,…", "LIST"),
     ConfigKey("drill_directory", parse_optional_directory, "",
@@ -225,6 +223,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         copy_rate_limit=parsed["copy_rate_limit"],
         certificates=resolve_certificates_directory(parsed),
         insecure=parsed["insecure"],
+        key_file=parsed["key_file"],
         log_format=parsed["log_format"],
         log_level=parsed["log_level"],
     )

@@ -33,6 +33,8 @@ x-node-environment: &node-environment
   # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
   QUIESCE_NODE_CLUSTER_ID: ${QUIESCE_CLUSTER_ID:-quiesce-compose}
   QUIESCE_NODE_MEMBERS: 1=node-1:7101,2=node-2:7101,3=node-3:7101
+  # If the volumes of the nodes are lost, they wait for `quiesce restore latest`, and start no empty cluster.
+  QUIESCE_NODE_REPOSITORY: /var/lib/quiesce-repository
   QUIESCE_NODE_LOG_FORMAT: json
   QUIESCE_NODE_CERTIFICATES: &certificates /var/lib/quiesce-certs/daemon
   # For `quiesce` commands inside the container: they have all rights.
@@ -64,10 +66,12 @@ x-coordinator: &coordinator
     QUIESCE_COORDINATOR_LISTEN: 0.0.0.0:7100
     QUIESCE_COORDINATOR_CLUSTER: *cluster-addresses
     QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
+    # /tmp is too small for these.
+    QUIESCE_COORDINATOR_DRILL_DIRECTORY: /var/lib/quiesce/drills
+    QUIESCE_COORDINATOR_TRANSFER_DIRECTORY: /var/lib/quiesce/transfers
     QUIESCE_COORDINATOR_LOG_FORMAT: json
     QUIESCE_COORDINATOR_CERTIFICATES: *certificates
     QUIESCE_CERTIFICATES: *certificates
-  volumes: ["repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
   depends_on: *certified
   healthcheck:
     <<: *health
@@ -111,10 +115,12 @@ services:
   coordinator-1:
     <<: *coordinator
     build: *build
+    volumes: ["coordinator-1:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   coordinator-2:
     <<: *coordinator
     build: *build
+    volumes: ["coordinator-2:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   # Creates the policy and ends. An existing policy is not changed.
   nightly-policy:
@@ -136,6 +142,8 @@ services:
 
 volumes:
   certificates:
+  coordinator-1:
+  coordinator-2:
   node-1:
   node-2:
   node-3:

@@ -16,6 +16,7 @@ from quiesce.addresses import (
 )
 from quiesce.errors import InvalidConfiguration
 from quiesce.text import format_size
+from quiesce_core.base.paths import parse_optional_repository
 from quiesce_core.daemon.configuration import (
     DURATION,
     FLAG,
@@ -61,8 +62,12 @@ class NodeConfig:
     nobackup: bool
     await_restore: bool
     staging: bool
+    # The address at which a new node looks for snapshots of its cluster. Empty: it does not look.
+    repository: str
     # None: no TLS and no users.
     certificates: Path | None
+    # None: the variable QUIESCE_KEY_FILE decides.
+    key_file: Path | None
     insecure: bool
     log_format: str
     log_level: str
@@ -142,6 +147,11 @@ KEYS = (
     ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
     ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
     ConfigKey("staging", parse_boolean, False, "Every restore into this node is one with --staging.", FLAG, rare=True),
+    ConfigKey(
+        "repository", parse_optional_repository, "",
+        "If there is no data, but this repository has snapshots of the cluster, wait for `quiesce restore`.", "ADDRESS",
+        rare=True,
+    ),
     *SECURITY_KEYS,
     *LOG_KEYS,
     ConfigKey("tick", make_duration_parser(10, 10_000), "50ms", "Length of a tick of the consensus clock.",

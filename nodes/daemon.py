@@ -31,7 +31,7 @@ from nodes.membership.join import become_voter, check_join_config, is_voter, joi
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.transport import PeerServer, check_own_certificate
-from nodes.restore_mode import serve_until_restored
+from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.service.audit import AuditService
 from nodes.service.databases import DatabasesService, run_index_builds
 from nodes.service.free_space import FreeSpaceMonitor, Watermark, wait_for_free_space
@@ -87,6 +87,7 @@ async def run_daemon(config: NodeConfig) -> None:
         NodeBelowLevel: the cluster needs a newer version of this program.
         WrongCertificate: it has the certificate of another node.
         DirectoryLost: the node is a member of the cluster, but its data directory is new.
+        RepositoryUnusable, RepositoryLocked, RepositoryMissing: a new node cannot look for snapshots of its cluster.
     """
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -108,8 +109,11 @@ async def run_daemon(config: NodeConfig) -> None:
     try:
         data.lock()
         try:
-            if await _wait_for_disk_reserve(config, data, stop):
-                await _identify_and_run_node(config, data, server, peer_server, stop)
+            # A restore may take hours. Without an answer to its probe, Kubernetes would end it.
+            monitor = NodeMonitor()
+            with serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready):
+                if await _wait_for_disk_reserve(config, data, stop):
+                    await _identify_and_run_node(config, data, server, peer_server, monitor, stop)
         finally:
             data.unlock()
     finally:
@@ -124,7 +128,12 @@ def _open_client_server(config: NodeConfig) -> RpcServer:
 
 
 async def _identify_and_run_node(
-    config: NodeConfig, data: DataDirectory, server: RpcServer, peer_server: PeerServer, stop: asyncio.Event
+    config: NodeConfig,
+    data: DataDirectory,
+    server: RpcServer,
+    peer_server: PeerServer,
+    monitor: NodeMonitor,
+    stop: asyncio.Event,
 ) -> None:
     """Determine the identity of the node, and run it."""
     identity = read_identity(data.path)
@@ -132,7 +141,7 @@ async def _identify_and_run_node(
         identity = await join_cluster(config, data, stop)
         if identity is None:
             return
-    elif identity is None and config.await_restore:
+    elif identity is None and await needs_restore(config):
         with report_ready_to_systemd():
             identity = await serve_until_restored(config, data, server, stop)
         if identity is None:
@@ -148,7 +157,7 @@ async def _identify_and_run_node(
         if identity is None:
             return
         server = _open_client_server(config)
-    await RunningNode(config, identity, data, server, peer_server).run(stop)
+    await RunningNode(config, identity, data, server, peer_server).run(monitor, stop)
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:
@@ -165,6 +174,22 @@ def _handle_stop_signal(stop: asyncio.Event) -> None:
         _log.warning("second stop signal received: exiting immediately")
         os._exit(1)
     stop.set()
+
+
+class NodeMonitor:
+    """Answers Prometheus and probes. Until `node` is set, the daemon is alive, is not ready, and has no metrics."""
+
+    def __init__(self) -> None:
+        self.node: RunningNode | None = None
+
+    def is_ready(self) -> bool:
+        """Return whether the node serves clients. Any thread."""
+        node = self.node
+        return node is not None and node.is_ready()
+
+    async def collect_metrics(self) -> list[Metric]:
+        """Return the metrics of the node."""
+        return [] if self.node is None else self.node.collect_metrics()
 
 
 class RunningNode:
@@ -319,7 +344,7 @@ class RunningNode:
         # to drain it.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, monitor: NodeMonitor, stop: asyncio.Event) -> None:
         """Serve until `stop` is set.
 
         Raises:
@@ -340,21 +365,22 @@ class RunningNode:
             cluster_name=self._identity.lineage.name,
             cluster_id=self._identity.cluster_id,
         )
+        monitor.node = self
         try:
-            with (
-                serve_metrics(self._config.metrics, self._collect_metrics, self._is_ready),
-                report_ready_to_systemd(self._consensus.await_progress),
-            ):
+            with report_ready_to_systemd(self._consensus.await_progress):
                 await self._run_background_tasks(stop)
         finally:
+            monitor.node = None
             await self._shut_down()
 
-    def _is_ready(self) -> bool:
+    def is_ready(self) -> bool:
+        """Return whether the node serves clients, and has the vote that it asks for."""
         # Kubernetes stops the next node when this one is ready. The cluster may then need the vote of this node.
         has_vote = not self._config.promote or is_voter(self._identity.node_id, self._state)
         return has_vote and self._calls.gate.state is GateState.SERVING
 
-    async def _collect_metrics(self) -> list[Metric]:
+    def collect_metrics(self) -> list[Metric]:
+        """Return the metrics of the node and of its requests."""
         return [*build_node_metrics(self._node_service.get_status()), *build_request_metrics(self._server.requests)]
 
     async def _run_background_tasks(self, stop: asyncio.Event) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,17 +19,29 @@ from nodes.config import NodeConfig
 from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
 from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
+from nodes.service.members import build_member_message
 from nodes.service.requests import start_rejecting_server
 from nodes.service.serving import GateState
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.errors import AwaitingRestore, DirectoryInUse, InvalidConfiguration, InvalidRequest
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    AwaitingRestore,
+    DamagedObject,
+    DirectoryInUse,
+    DirectoryLost,
+    InvalidConfiguration,
+    InvalidRequest,
+    RepositoryMissing,
+)
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
-from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.calls import Context
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.server import RpcServer
+from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 _REPORT_INTERVAL_S = 0.2
@@ -37,7 +49,64 @@ _REPORT_INTERVAL_S = 0.2
 LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
 # Time for the last message of the stream to reach the caller.
 _GRACE_S = 2.0
+_STATUS_TIMEOUT_S = 2.0
 _log = structlog.get_logger("restore")
+
+
+async def needs_restore(config: NodeConfig) -> bool:
+    """Return whether a node without data must wait for a restore, instead of founding an empty cluster.
+
+    Raises:
+        DirectoryLost: the cluster still runs, so only this node has lost its data.
+        The errors of `open_repository`: it is not known whether the cluster has snapshots.
+    """
+    if not config.repository:
+        return config.await_restore
+    if not config.await_restore:
+        if not await asyncio.to_thread(_has_cluster_snapshots, config.repository, config.cluster_name):
+            return False
+        _log.warning(
+            "the repository has snapshots of this cluster, so no empty cluster starts. Run `quiesce restore latest`. "
+            "For an empty cluster, choose another cluster_id or repository",
+            cluster_name=config.cluster_name,
+            repository=config.repository,
+        )
+    await _check_no_member_runs(config)
+    return True
+
+
+def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
+    """Return whether a repository has a snapshot that is, or may be, of a cluster with this name."""
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.protection import needs_encryption
+
+    try:
+        repository = open_repository(address)
+    except RepositoryMissing:
+        if needs_encryption(parse_repository_address(address)):
+            raise
+        # The first backup creates a plain repository.
+        return False
+    damages: list[DamagedObject] = []
+    manifests = repository.iter_manifests_newest_first(damages.append)
+    return any(Lineage.from_manifest(manifest).name == cluster_name for manifest in manifests) or bool(damages)
+
+
+async def _check_no_member_runs(config: NodeConfig) -> None:
+    """Raise DirectoryLost if another configured member takes part in a cluster with the configured name."""
+    addresses = [to_client_address(address) for node_id, address in config.members.items() if node_id != config.node_id]
+    if not addresses:
+        return
+    async with AsyncClient(addresses, **get_daemon_credentials()) as client:
+        requests = (client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S) for address in addresses)
+        statuses = await asyncio.gather(*requests, return_exceptions=True)
+    for status in statuses:
+        if isinstance(status, BaseException) or not status.cluster_id:
+            continue
+        if (status.cluster_name or status.cluster_id) == config.cluster_name:
+            raise DirectoryLost(
+                node_id=config.node_id, cluster_id=config.cluster_name, witness=status.node_id, path=config.data
+            )
 
 
 async def serve_until_restored(
@@ -51,6 +120,7 @@ async def serve_until_restored(
         version=__version__,
         load=_build_snapshot_loader(config, data),
         cluster_name=config.cluster_name,
+        members=config.members,
         started_ms=clock_ms(),
         staging=config.staging,
         authorizer=server.authorizer,
@@ -108,6 +178,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         cluster_name: the configured name of the new cluster; empty: it keeps the name in the snapshot.
         staging: the node belongs to a staging cluster, and never loads users.
         authorizer: of the node's server; None: it has no certificates.
+        members: the configured members of the new cluster, if any. `quiesce restore` asks for them.
     """
 
     def __init__(
@@ -122,6 +193,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         cluster_name: str = "",
         staging: bool = False,
         authorizer: Authorizer | None = None,
+        members: Mapping[int, str] | None = None,
     ) -> None:
         self.restored: asyncio.Future[NodeIdentity] = asyncio.get_running_loop().create_future()
         self._node_id = node_id
@@ -133,6 +205,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self._cluster_name = cluster_name
         self._staging = staging
         self._authorizer = authorizer
+        self._members = members or {}
         self._loading = False
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
@@ -150,6 +223,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
             supported_level=LEVEL,
             staging=self._staging,
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
+            members=[build_member_message(node_id, address) for node_id, address in self._members.items()],
         )
 
     async def Restore(

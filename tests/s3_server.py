@@ -26,7 +26,8 @@ _START_S = 60.0
 class S3Server:
     """One server process. After `kill`, `start` continues with the same data."""
 
-    def __init__(self, program: str, directory: Path) -> None:
+    def __init__(self, program: str, directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> None:
+        self._key, self._secret = credentials
         self._program = program
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
@@ -39,13 +40,28 @@ class S3Server:
 
     def client(self) -> Any:
         """Return a client of Amazon's library, which can do everything that the server allows to the writer."""
-        return get_session().create_client("s3", endpoint_url=self.endpoint, region_name="us-east-1")
+        return get_session().create_client(
+            "s3",
+            endpoint_url=self.endpoint,
+            region_name="us-east-1",
+            aws_access_key_id=self._key,
+            aws_secret_access_key=self._secret,
+        )
+
+    def format_profile(self, name: str) -> str:
+        """Return a section for ~/.aws/credentials."""
+        return f"[{name}]\naws_access_key_id = {self._key}\naws_secret_access_key = {self._secret}\n"
 
     def start(self) -> None:
         """Start the server, and wait until it stores an object."""
         # MinIO serves each directory as a bucket.
         (self._directory / "data" / BUCKET).mkdir(parents=True, exist_ok=True)
-        secrets = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+        secrets = {
+            "MINIO_ROOT_USER": self._key,
+            "MINIO_ROOT_PASSWORD": self._secret,
+            "MINIO_BROWSER": "off",
+            "MINIO_UPDATE": "off",
+        }
         with (self._directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [self._program, "server", "--address", f"127.0.0.1:{self.port}", str(self._directory / "data")],
@@ -72,8 +88,8 @@ class S3Server:
             BUCKET,
             endpoint=self.endpoint,
             region="us-east-1",
-            access_key_id=KEY,
-            secret_access_key=SECRET,
+            access_key_id=self._key,
+            secret_access_key=self._secret,
             client_options={"allow_http": True, "timeout": "5s"},
             retry_config={"max_retries": 0},
         )
@@ -90,9 +106,9 @@ class S3Server:
 
 
 @contextmanager
-def running_s3(directory: Path) -> Iterator[S3Server]:
-    """Run a server in `directory` during the block. Credentials for it are in the environment."""
-    server = S3Server(program("minio", "conda-forge's package minio-server"), directory)
+def running_s3(directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> Iterator[S3Server]:
+    """Run a server in `directory` during the block. The default credentials are in the environment."""
+    server = S3Server(program("minio", "conda-forge's package minio-server"), directory, credentials)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ACCESS_KEY_ID", KEY)
         patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)

@@ -52,6 +52,8 @@ class SnapshotDecision:
     at_ms: int
     keep: bool
     reasons: tuple[str, ...]
+    # The name of the repository, in a list of decisions about all repositories of a policy.
+    repository: str = ""
 
 
 def plan_retention(

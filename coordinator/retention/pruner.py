@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -275,7 +276,8 @@ class Pruner:
             )
         decisions: list[SnapshotDecision] = []
         for repository in policy.retention_repositories:
-            decisions += await self._plan_repository(self._locate(repository), policy, now_ms, upcoming)
+            planned = await self._plan_repository(self._locate(repository), policy, now_ms, upcoming)
+            decisions += _label_decisions(planned, repository)
         return [decision for decision in decisions if decision.snapshot_id != _UPCOMING_SNAPSHOT_ID]
 
     async def explain_snapshot(self, policy_name: str, location: str, manifest: Manifest) -> SnapshotDecision | None:
@@ -353,7 +355,7 @@ class Pruner:
         for repository in policy.retention_repositories:
             removed_before = len(result.removed)
             try:
-                await self._prune_repository(self._locate(repository), policy, now_ms, result)
+                await self._prune_repository(repository, policy, now_ms, result)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 last_error = error
@@ -386,10 +388,11 @@ class Pruner:
             raise last_error
         return result
 
-    async def _prune_repository(self, location: str, policy: BackupPolicy, now_ms: int, result: PruneResult) -> None:
+    async def _prune_repository(self, repository: str, policy: BackupPolicy, now_ms: int, result: PruneResult) -> None:
+        location = self._locate(repository)
         if location != (primary := self._locate(policy.spec.repository_names[0])):
             await self._copy_pins_to_target(primary, location)
-        decisions = await self._plan_repository(location, policy, now_ms)
+        decisions = _label_decisions(await self._plan_repository(location, policy, now_ms), repository)
         result.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
@@ -461,3 +464,8 @@ class Pruner:
 
 def _log_retention_failure(error: QuiesceError) -> None:
     log.warning("retention cannot run", error=error.message())
+
+
+def _label_decisions(decisions: list[SnapshotDecision], repository: str) -> list[SnapshotDecision]:
+    """Return the decisions with the name of their repository. An empty name means the default one."""
+    return [dataclasses.replace(decision, repository=repository or DEFAULT_REPOSITORY) for decision in decisions]

@@ -320,7 +320,9 @@ class PoliciesService(PoliciesServicer):
         return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value)
 
     async def Resume(self, request: policy_pb2.ResumePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
-        """Start the runs of a paused policy again."""
+        """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
+        for repository in (await self._policies.find_policy(request.name)).value.spec.repository_names:
+            self._locate(repository)
         entry = await self._policies.update_policy(request.name, lambda policy: policy.resume(self._clock()))
         self._scheduler.wake()
         return self._to_message(entry.value)

@@ -370,7 +370,9 @@ class RetentionService(RetentionServicer):
         """Return what the rules of a policy would do."""
         decisions = await self._pruner.plan_retention(request.policy, after_next_run=request.after_next_run)
         page_items, token = paginate(
-            request, map(decision_to_message, decisions), lambda decision: decision.snapshot_id
+            request,
+            map(decision_to_message, decisions),
+            lambda decision: f"{decision.repository}/{decision.snapshot_id}",
         )
         return retention_pb2.PlanRetentionResponse(decisions=page_items, next_page_token=token)
 
@@ -416,5 +418,9 @@ class RetentionService(RetentionServicer):
 def decision_to_message(decision: SnapshotDecision) -> retention_pb2.RetentionDecision:
     """Return the protocol message for a decision."""
     return retention_pb2.RetentionDecision(
-        snapshot_id=decision.snapshot_id, at_ms=decision.at_ms, keep=decision.keep, reasons=decision.reasons
+        snapshot_id=decision.snapshot_id,
+        at_ms=decision.at_ms,
+        keep=decision.keep,
+        reasons=decision.reasons,
+        repository=decision.repository,
     )

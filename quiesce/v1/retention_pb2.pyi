@@ -26,10 +26,13 @@ class RetentionDecision(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     REASONS_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
     at_ms: _builtins.int
     """The time of the snapshot's log position, in Unix milliseconds."""
     keep: _builtins.bool
+    repository: _builtins.str
+    """The name of the repository that has the snapshot. Only in the answers of `Plan` and `Apply`."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All reasons for keeping it, or for deleting it."""
@@ -41,10 +44,11 @@ class RetentionDecision(_message.Message):
         at_ms: _builtins.int = ...,
         keep: _builtins.bool = ...,
         reasons: _abc.Iterable[_builtins.str] | None = ...,
+        repository: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "keep", b"keep", "reasons", b"reasons", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "keep", b"keep", "reasons", b"reasons", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,6 +62,12 @@ def resolve_local_path(address: str) -> Path:
         raise UnsupportedAddress(address=address, detail="there is no such home directory") from None
 
 
+def is_relative_path(address: str) -> bool:
+    """Return whether an address is a path that starts in the current directory."""
+    text = address.strip()
+    return bool(text) and not text.startswith(("/", "~")) and _SCHEME.match(text) is None
+
+
 def resolve_shared_path(address: str) -> str:
     """Return the absolute path that an address names on every machine.
 
@@ -136,6 +142,11 @@ def parse_configured_repository(key: str, value: object) -> str:
         return str(parse_repository_address(value))
     except UnsupportedAddress as error:
         raise InvalidConfiguration(detail=f"{key}: {error.message().rstrip('.')}") from None
+
+
+def parse_optional_repository(key: str, value: object) -> str:
+    """Return the result of `parse_configured_repository`, or an empty text for an empty value."""
+    return parse_configured_repository(key, value) if value != "" else ""
 
 
 def parse_named_repositories(key: str, value: object) -> dict[str, str]:

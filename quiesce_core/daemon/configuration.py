@@ -20,13 +20,15 @@ from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS, parse_size_bytes
 from quiesce.text import parse_duration_ms as parse_milliseconds
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_core.base.paths import resolve_local_path
+from quiesce_core.base.paths import is_relative_path, resolve_local_path
 
 # Values of keys, as the help shows them.
 DURATION, SIZE, FLAG = "DURATION", "SIZE", ""
 
 # More than any configuration needs. The path may name a device, which could be endless.
 _MAX_FILE_BYTES = 1 << 20
+# These files lie beside the configuration file, and are copied together with it.
+_KEYS_RELATIVE_TO_FILE = ("certificates", "key_file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class ConfigKey:
 
 
 def read_toml(path: Path, keys: Sequence[ConfigKey]) -> dict[str, object]:
-    """Return the values in a configuration file.
+    """Return the values in a configuration file. Relative paths of certificates and keys start at its directory.
 
     Raises:
         InvalidConfiguration: the file cannot be read, is not TOML, or has an unknown key.
@@ -66,6 +68,10 @@ def read_toml(path: Path, keys: Sequence[ConfigKey]) -> dict[str, object]:
     if unknown_keys:
         known_keys = ", ".join(key.name for key in keys)
         raise InvalidConfiguration(detail=f"{path}: there is no key `{unknown_keys[0]}`; there are {known_keys}")
+    for name in _KEYS_RELATIVE_TO_FILE:
+        value = values.get(name)
+        if isinstance(value, str) and is_relative_path(value):
+            values[name] = str(path.absolute().parent / value.strip())
     return values
 
 
@@ -175,6 +181,10 @@ SECURITY_KEYS = (
     ConfigKey(
         "certificates", parse_optional_directory, "",
         "Directory with ca.crt, tls.crt and tls.key (default: QUIESCE_CERTIFICATES).", "DIR",
+    ),
+    ConfigKey(
+        "key_file", parse_optional_directory, "", "File with the keys of repositories (default: QUIESCE_KEY_FILE).",
+        "FILE", rare=True,
     ),
     ConfigKey("insecure", parse_boolean, False,
         "Without certificates, talk to other machines. They have all rights.", FLAG),

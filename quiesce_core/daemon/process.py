@@ -19,6 +19,7 @@ from typing import Any
 import structlog
 
 from quiesce.text import escape_control_characters, escape_to_single_line
+from quiesce_core.repository.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_core.server.tls import check_own_certificate
@@ -30,6 +31,7 @@ _STDERR = 2
 def run_daemon_process(
     daemon: Callable[[], Coroutine[Any, Any, None]],
     certificates: Path | None,
+    key_file: Path | None,
     new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
     *,
     insecure: bool = False,
@@ -39,6 +41,7 @@ def run_daemon_process(
     Args:
         daemon: the daemon, which handles SIGINT and SIGTERM itself.
         certificates: the directory of the process' certificates; None: connections are not encrypted.
+        key_file: the file with the keys of repositories; None: the environment names it, if there is one.
         new_loop: creates the event loop (default: the one of asyncio).
         insecure: without certificates, the daemon may call other machines.
     """
@@ -49,6 +52,9 @@ def run_daemon_process(
     if certificates is not None:
         use_certificates(certificates)
         check_own_certificate()
+    if key_file is not None:
+        # Snapshot workers and the nodes of restore drills need the keys, too.
+        os.environ[KEY_FILE_VARIABLE] = str(key_file)
     # Other users of this machine must not read the records.
     os.umask(0o077)
     try:

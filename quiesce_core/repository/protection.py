@@ -108,8 +108,13 @@ def check_creatable(location: Path | Bucket, min_protection: Protection) -> None
 
 def build_missing_repository_error(location: Path | Bucket, min_protection: Protection) -> RepositoryMissing:
     """Return the error for an address without a repository. Its remedy has the protection that is known."""
+    first_step = (
+        "and they were deleted from a bucket with versions, add `--as-of TIME` to read the bucket as it was before"
+        if isinstance(location, Bucket)
+        else "mount its file system first"
+    )
     detail = (
-        "there is no repository there. If it already had snapshots, mount its file system first, or correct "
+        f"there is no repository there. If it already had snapshots, {first_step}, or correct "
         f"the address. Otherwise create it with `{format_init_command(location, min_protection)}`"
     )
     if isinstance(location, Bucket) and not min_protection.lock_days and not min_protection.id:

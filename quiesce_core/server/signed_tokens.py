@@ -27,8 +27,8 @@ _LEEWAY_S = 300
 _ALGORITHMS = ("ES256", "ES384", "ES512", "EdDSA", "RS256")
 
 
-def sign_token(certificate_path: Path, key_path: Path) -> str:
-    """Return a token that proves the possession of a certificate's key.
+def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S) -> str:
+    """Return a token that proves the possession of a certificate's key. It is valid for `ttl_s` seconds.
 
     Raises:
         FileUnusable: a file cannot be read.
@@ -41,7 +41,7 @@ def sign_token(certificate_path: Path, key_path: Path) -> str:
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not belong to {key_path}")
     chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
-    claims = {"exp": int(time.time()) + _TOKEN_TTL_S}
+    claims = {"exp": int(time.time()) + ttl_s}
     return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
 
 

@@ -26,7 +26,8 @@ from quiesce_tools.cli.output import Output
 # is used, so that `quiesce --help` starts quickly. Neighbours with the same help share a line of it.
 # The console and the doctor build on other commands, and have packages of their own beside `commands`.
 _COMMANDS = {
-    "up": ("up:start_local_cluster", "Start a cluster and a coordinator on this machine."),
+    "up": ("up:start_local_cluster", "Start a cluster on this machine, or prepare one on hosts."),
+    "init": ("init:init_cluster", "Start a cluster on this machine, or prepare one on hosts."),
     "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
     "databases": ("databases:databases_group", "List, create, show and drop databases."),
     "console": ("console.command:run_console", "Run SQL and other commands of OrientDB's console."),
@@ -80,6 +81,11 @@ class LazyCommandGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command of the first argument. If there is none, suggest similar names."""
+        if args[:1] == ["help"] and not ctx.resilient_parsing:
+            if len(args) == 1:
+                ctx.ensure_object(Output).print_text(ctx.get_help())
+                ctx.exit()
+            args = [*args[1:], "--help"]
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:

@@ -118,6 +118,18 @@ class _NamedRepositoryType(_RepositoryType):
 NAMED_REPOSITORY = _NamedRepositoryType()
 
 
+def require_repository_address(text: str) -> str:
+    """Return the address in a value of `NAMED_REPOSITORY`, for a command that reads the repository itself."""
+    from quiesce_core.base.paths import is_repository_name, parse_repository_address
+
+    if is_repository_name(text) and not Path(text).exists():
+        raise click.UsageError(
+            f"There is no directory ./{text}. This command needs the address of the repository, not its name in the "
+            f"coordinator. To see the address: quiesce snapshots show latest --repository {text}"
+        )
+    return str(parse_repository_address(text))
+
+
 def _parse_utc_time(text: str) -> str:
     from quiesce_core.base.paths import normalize_utc_time
 

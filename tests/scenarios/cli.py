@@ -45,9 +45,15 @@ def user_environment() -> dict[str, str]:
     }
 
 
-def quiesce(*arguments: str, script: str = "", timeout_s: float = 60, directory: Path = ROOT) -> Answer:
+def quiesce(
+    *arguments: str,
+    script: str = "",
+    timeout_s: float = 60,
+    directory: Path = ROOT,
+    environment: dict[str, str] | None = None,
+) -> Answer:
     """Run the command in `directory` to its end, with `script` on its standard input."""
-    environment = user_environment()
+    environment = environment or user_environment()
     with (
         tempfile.TemporaryFile("w+") as given,
         tempfile.TemporaryFile("w+") as output,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +13,11 @@ from tests.scenarios.cluster import Cluster, use_test_certificate
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.launcher import Launcher
 from tests.scenarios.people import DATABASE, make_database
+from tests.scenarios.production import Production, open_empty_site
 
 # These files take longest, so they start first. Otherwise one of them would run alone at the end.
 FIRST = (
+    "test_site_loss.py",
     "test_retention.py",
     "test_backup_crashes.py",
     "test_drills.py",
@@ -62,6 +65,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes and a coordinator, for modules without a cluster of their own."""
     with Cluster(tmp_path_factory.mktemp("cluster")) as running:
         yield running
+
+
+@pytest.fixture
+def production(tmp_path: Path) -> Iterator[Production]:
+    """A running cluster from `quiesce init`, with every feature switched on."""
+    with open_empty_site(tmp_path) as site:
+        site.create()
+        yield site
 
 
 @pytest.fixture

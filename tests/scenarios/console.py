@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 _BLOCK = re.compile(
     r"^```(?P<language>console|python)\n(?P<content>.*?)^```$"
-    r"|^<!-- (?P<happening>(?:lost|killed|stopped|read|unseen): .*?) -->$",
+    r"|^<!-- (?P<happening>(?:lost|killed|stopped|read|unseen|on|deployed): .*?) -->$",
     re.MULTILINE | re.DOTALL,
 )
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.*)$", re.MULTILINE)
@@ -20,7 +20,8 @@ class Step:
 
     Or what happens to the reader, whom the guide tells what to do then: `lost: node-3`, a comment that nobody sees. The
     reader also follows links (`read: security.md#create-the-certificates`), and has one machine instead of several
-    (`unseen: ` and a command that adapts the files).
+    (`unseen: ` and a command that adapts the files). On the production fixture, `on: 10.0.0.3` changes the machine, and
+    `deployed: shop` copies the directories of `quiesce init` and starts their daemons.
     """
 
     language: str

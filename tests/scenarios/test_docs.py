@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from tests.s3_server import running_s3
 from tests.scenarios.cluster import CREDENTIAL_VARIABLES, free_port_range
 from tests.scenarios.console import Step, program, section, steps, with_ports
 from tests.scenarios.daemon import Daemon
+from tests.scenarios.production import Host, Production, open_empty_site
 
 pytestmark = pytest.mark.guide
 SERVES_WITHIN_S = 120
@@ -159,6 +160,64 @@ class Reader:
             process.kill()
 
 
+class ProductionReader(Reader):
+    """Types the steps of a guide on the production fixture, and plays the part of systemd."""
+
+    def __init__(self, site: Production, root: Path) -> None:
+        super().__init__(site.operator, root)
+        self._site = site
+        self._host: Host | None = None
+        self._environment = site.environment | {"PATH": self._environment["PATH"]}
+        site.kit.parent.mkdir()
+
+    def here(self, step: Step) -> Step:
+        """Return the step with the addresses and paths of the fixture."""
+        site = self._site
+        text = step.text if self._host is None else self._host.localize_paths(step.text)
+        for documented, actual in {
+            "s3://offsite/shop?profile=offsite": site.offsite,
+            "s3://backups/shop": shlex.quote(site.repository),
+            "s3://backups/staging": shlex.quote(site.s3.address("staging")),
+            "/media/safe": str(site.kit.parent),
+            "10.0.0": site.subnet,
+        }.items():
+            text = text.replace(documented, actual)
+        return replace(step, text=text, expected=tuple(line.replace("10.0.0", site.subnet) for line in step.expected))
+
+    def _runs(self, text: str, step: Step) -> tuple[int, str]:
+        if not text.startswith(("systemctl ", "journalctl ")):
+            return super()._runs(text, step)
+        assert self._host is not None
+        _, verb, unit = text.split()
+        daemon = self._host.daemons[unit.removeprefix("quiesce-")]
+        actions: dict[str, Callable[[], object]] = {
+            "start": lambda: self._site.start(daemon),
+            "stop": daemon.stop,
+            "kill": daemon.kill,
+            "-u": daemon.wait_for_failure,
+        }
+        actions[verb]()
+        return 0, daemon.tail()
+
+    def _happens(self, what: str, to: str) -> str:
+        if what == "on":
+            self._host = None if to == "operator" else self._site.hosts[to]
+            machine = self._site if self._host is None else self._host
+            self._directory = self._site.operator if self._host is None else self._host.root
+            self._environment = machine.environment | {"PATH": self._environment["PATH"]}
+        elif what == "deployed":
+            self._site.deploy(to)
+        elif (what, to) == ("lost", "site"):
+            self._site.lose_site()
+        elif what == "lost":
+            for address in to.split():
+                self._site.hosts[address].daemons["node"].kill()
+                shutil.rmtree(self._site.hosts[address].data)
+        else:
+            return super()._happens(what, to)
+        return ""
+
+
 def _arguments(text: str) -> list[str] | None:
     """Return the arguments of a line that only starts `quiesce`; None if the line needs a shell."""
     lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
@@ -196,7 +255,6 @@ def chapter(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         ("command-line", {0, 130}),
         ("membership", {0, NodeRemoved.exit_code}),
         ("upgrades", {0, 130}),
-        ("disaster", {0, 130, -signal.SIGKILL}),
         ("disks", {-signal.SIGKILL}),
         ("schedules", {0, 130}),
         ("drills", {0, 130}),
@@ -205,7 +263,6 @@ def chapter(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         ("retention", {0, 130}),
         ("repositories", {0, 130}),
         ("security", {0, 130}),
-        ("production", {0, 130}),
         ("orientdb-files", set()),
         ("console", {0, 130}),
         ("web", {0, 130}),
@@ -218,6 +275,13 @@ def test_guide_commands_print_documented_output(
     guide = (project_root / "docs" / "guide" / f"{chapter}.md").read_text()
     assert reader.follow(guide) > 4
     assert set(reader.interrupt()) <= codes
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("page", ["production.md", "disaster.md"])
+def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_root: Path) -> None:
+    with open_empty_site(tmp_path) as site:
+        assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4
 
 
 @pytest.mark.timeout(200)

@@ -64,7 +64,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 
-@pytest.mark.parametrize("daemon", ["node", "coordinator"])
+@pytest.mark.parametrize("daemon", ["node", "coordinator", "web"])
 def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -> None:
     unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
     # It checks that the program exists, so the unit gets the path of this environment.
@@ -177,6 +177,9 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
     assert both[0] == both[1]
     assert sorted(both[0].cluster) == sorted(configs[0].members.values())
     assert both[0].repositories == {"default": REPOSITORY}
+    assert {config.repository for config in configs} == {REPOSITORY}
+    # /tmp is too small for a drill.
+    assert both[0].drill_directory.parent == both[0].transfer_directory.parent == Path("/var/lib/quiesce")
     assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
 
 
@@ -200,7 +203,11 @@ def test_each_node_has_its_own_volume_and_all_have_the_repository(compose: dict[
         assert places == {"/var/lib/quiesce": name, REPOSITORY: "repository", CERTIFICATES: "certificates"}
         assert node_of(compose, name).data.is_relative_to("/var/lib/quiesce")
     for name in COORDINATORS:
-        assert volumes(compose["services"][name]) == {REPOSITORY: "repository", CERTIFICATES: "certificates"}
+        assert volumes(compose["services"][name]) == {
+            "/var/lib/quiesce": name,
+            REPOSITORY: "repository",
+            CERTIFICATES: "certificates",
+        }
     assert set(compose["volumes"]) == {*NODES, "repository", "certificates"}
 
 
@@ -284,7 +291,7 @@ def test_each_alert_links_to_runbook(project_root: Path) -> None:
     paragraphs = re.findall(r"^### (Quiesce\w+)\n\n\w", (project_root / page).read_text(), re.MULTILINE)
     (group,) = YAML(typ="safe").load(project_root / "deploy/prometheus/rules.yml")["groups"]
     links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in group["rules"]}
-    assert links == {alert: f"{page}#{alert.lower()}" for alert in paragraphs}
+    assert links == {alert: "{{ $externalLabels.quiesce_docs }}" + f"{page}#{alert.lower()}" for alert in paragraphs}
 
 
 def test_prometheus_accepts_dashboard_queries(project_root: Path, tmp_path: Path) -> None:

@@ -241,17 +241,22 @@ def _format_job_state(job: Job) -> str:
     return f"running: {job.step}" if job.state == JobState.JOB_STATE_RUNNING else format_job_state(job)
 
 
+def _resolve_job_id(backups: Backups, job_id: str) -> str:
+    """Return the id that an argument means. Without any job, `latest` stays, and the coordinator refuses it."""
+    return next((job.id for job in backups.list(limit=1)), job_id) if job_id == "latest" else job_id
+
+
 @jobs_group.command("show")
 @click.argument("job_id", shell_complete=complete_jobs)
 @coordinator_option
 @pass_output
 def show_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Show a backup: its state, and each step with its time.
+    """Show a backup, or the `latest` one, with its steps.
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        job = backups.get(job_id)
+        job = backups.get(_resolve_job_id(backups, job_id))
     output.print_result(job_to_json(job), format_job(job))
 
 
@@ -260,12 +265,12 @@ def show_job(output: Output, job_id: str, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def watch_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Follow a backup to its end.
+    """Follow a backup, or the `latest` one, to its end.
 
     $ quiesce jobs watch job-20261218T183000Z-3fa9c1
     """
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        follow_backup(output, coordinator, backups.watch(job_id))
+        follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)))
 
 
 @jobs_group.command("cancel", cls=MutatingCommand)

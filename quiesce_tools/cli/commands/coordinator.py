@@ -36,4 +36,4 @@ def start_coordinator(**values: Any) -> None:
     # On a machine with a node, the node's clients come first. The child processes inherit this.
     os.nice(_NICE)
     configure_logs(log_format=settings.log_format, level=settings.log_level)
-    run_daemon_process(partial(serve, settings), settings.certificates, insecure=settings.insecure)
+    run_daemon_process(partial(serve, settings), settings.certificates, settings.key_file, insecure=settings.insecure)

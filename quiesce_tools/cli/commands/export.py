@@ -33,10 +33,11 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    REPOSITORY,
+    NAMED_REPOSITORY,
     add_cluster_id_option,
     cluster_option,
     find_credentials,
+    require_repository_address,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
@@ -60,7 +61,7 @@ _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
 @click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`. Needs --repository.")
 @click.option(
     "--repository",
-    type=REPOSITORY,
+    type=NAMED_REPOSITORY,
     is_eager=True,
     callback=skip_address_resolution,
     metavar="ADDRESS",
@@ -127,7 +128,7 @@ async def _open_export_source(
         async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
             yield client
         return
-    opened_repository = open_repository(repository)
+    opened_repository = open_repository(require_repository_address(repository))
     manifest = opened_repository.find_snapshot(snapshot, cluster_id)
     with pin_while_reading(
         opened_repository, manifest.snapshot_id, "it is being exported", on_pin_failure=lambda _: None

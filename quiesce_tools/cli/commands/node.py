@@ -47,5 +47,9 @@ def run_node(config: NodeConfig) -> None:
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     # An empty gRPC call costs about 140 µs of processor time with uvloop, and 230 µs with asyncio's own event loop.
     run_daemon_process(
-        partial(run_daemon, config), config.certificates, uvloop.new_event_loop, insecure=config.insecure
+        partial(run_daemon, config),
+        config.certificates,
+        config.key_file,
+        uvloop.new_event_loop,
+        insecure=config.insecure,
     )

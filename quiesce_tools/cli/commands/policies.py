@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import time
 from collections.abc import Callable
 from datetime import tzinfo
 from typing import Any
@@ -10,7 +12,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from quiesce.client import Policies
+from quiesce.client import Backups, Policies
+from quiesce.errors import UnknownJob
 from quiesce.text import (
     escape_to_single_line,
     format_age,
@@ -23,6 +26,7 @@ from quiesce.v1 import policy_pb2
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_tools.cli.commands.backup import follow_backup
 from quiesce_tools.cli.completion import complete_databases, complete_policies
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -44,6 +48,8 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+
+_POLL_INTERVAL_S = 0.2
 
 
 @click.group(name="policies", invoke_without_command=True)
@@ -392,9 +398,10 @@ def resume_policy(output: Output, name: str, coordinator: str) -> None:
 
 @policies_group.command("run", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_policies)
+@click.option("--wait", is_flag=True, help="Follow the backup to its end, and fail if it fails.")
 @coordinator_option
 @pass_output
-def run_policy(output: Output, name: str, coordinator: str) -> None:
+def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
     """Start a run now, or after the current one. `quiesce jobs` shows it.
 
     $ quiesce policies run nightly
@@ -402,10 +409,34 @@ def run_policy(output: Output, name: str, coordinator: str) -> None:
     For the retention rules, its snapshot never replaces a scheduled one.
     """
     with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
+        if wait:
+            previous_job_id = policies.get(name).job_id
+            policies.run(name)
+            with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
+                job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
+                follow_backup(output, coordinator, backups.watch(job_id))
+            return
         policy = policies.run(name)
     output.print_result(
         policy_to_json(policy), f'Policy "{name}" started. Follow the backup with: quiesce jobs watch {policy.job_id}'
     )
+
+
+def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, name: str, previous_job_id: str) -> str:
+    """Return the id of the first job of a policy after another one. The wait ends with the runs of the policy.
+
+    Raises:
+        UnknownJob: the run has ended without a job.
+    """
+    while True:
+        policy = policies.get(name)
+        if policy.job_id != previous_job_id:
+            with contextlib.suppress(UnknownJob):
+                return backups.get(policy.job_id).id
+        if not policy.running:
+            output.print_message(f"The backup has not started: {escape_to_single_line(policy.last_error)}")
+            raise UnknownJob(job_id=policy.job_id)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 @policies_group.command("delete", cls=MutatingCommand)

@@ -12,9 +12,10 @@ from typing import Any
 import click
 
 from quiesce.addresses import format_members, parse_members
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, InvalidRequest, Unavailable
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, InvalidRequest, NotAwaitingRestore, Unavailable
 from quiesce.text import format_amount, format_protection
-from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import build_as_of_address
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.history import Lineage
@@ -27,8 +28,10 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     add_as_of_option,
     add_cluster_id_option,
+    cluster_option,
     coordinator_option,
     find_credentials,
+    require_repository_address,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
@@ -47,7 +50,7 @@ _LOGIN_CHECK_HINT = (
     "--repository",
     type=NAMED_REPOSITORY,
     metavar="ADDRESS",
-    help="Repository of the snapshot. With --member: its name in the coordinator's configuration.",
+    help="Repository of the snapshot: its name, or with --data its address.",
 )
 @click.option(
     "--data",
@@ -61,14 +64,19 @@ _LOGIN_CHECK_HINT = (
 @click.option(
     "--nodes",
     "count",
-    type=click.IntRange(1, 9),
+    cls=AdvancedOption,
+    type=click.IntRange(1, 7),
     metavar="COUNT",
     default=3,
     show_default=True,
     help="With --data: number of nodes.",
 )
 @click.option(
-    "--host", default="127.0.0.1", show_default=True, help="With --data: address on which the nodes will listen."
+    "--host",
+    cls=AdvancedOption,
+    default="127.0.0.1",
+    show_default=True,
+    help="With --data: address on which the nodes will listen.",
 )
 @click.option(
     "--first-port",
@@ -82,8 +90,9 @@ _LOGIN_CHECK_HINT = (
     "--member",
     "members",
     multiple=True,
+    cls=AdvancedOption,
     metavar="ID=HOST:PORT",
-    help="Node that was started with --await-restore. Repeatable.",
+    help="Node that waits for the restore (default: `members` in their configuration). Repeatable.",
 )
 @click.option(
     "--without-database",
@@ -102,6 +111,7 @@ _LOGIN_CHECK_HINT = (
 @click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
 @click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
 @click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
+@cluster_option
 @coordinator_option
 @pass_output
 def restore_snapshot(
@@ -114,6 +124,7 @@ def restore_snapshot(
     count: int,
     host: str,
     first_port: int,
+    cluster: str,
     coordinator: str,
     members: tuple[str, ...],
     excluded_databases: tuple[str, ...],
@@ -124,17 +135,17 @@ def restore_snapshot(
 ) -> None:
     """Restore SNAPSHOT, or the `latest` one of all databases, into a new cluster.
 
-    $ quiesce restore latest --repository /backups --data restored
+    $ quiesce restore latest
 
-    With --repository and --data, the command restores into directories on this machine, and `quiesce up` starts the
-    cluster. With --member for each node, it restores into nodes that were started with --await-restore.
+    The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
+    directories on this machine, and `quiesce up` starts the cluster.
     """
-    if bool(data) == bool(members):
-        raise click.UsageError("Give --data with a new directory, or --member for each node that waits for a restore.")
+    if data and members:
+        raise click.UsageError("--data and --member exclude each other.")
     if data is not None and repository is None:
         raise click.UsageError("--data needs --repository with the address of the snapshots.")
     if data is None and as_of is not None:
-        raise click.UsageError("--as-of needs --data. For --member, put the time into the coordinator's configuration.")
+        raise click.UsageError("--as-of needs --data. Otherwise put the time into the coordinator's configuration.")
     if repository is not None and as_of is not None:
         repository = build_as_of_address(repository, as_of)
     if any("/" not in index for index in excluded_indexes):
@@ -145,7 +156,13 @@ def restore_snapshot(
         _restore_into_directories(output, snapshot_id, cluster_id, repository, data, count, host, first_port, options)
     else:
         _restore_into_waiting_nodes(
-            output, snapshot_id, cluster_id, repository or "", coordinator, _parse_member_options(members), options
+            output,
+            snapshot_id,
+            cluster_id,
+            repository or "",
+            coordinator,
+            _parse_member_options(members) if members else _fetch_waiting_members(cluster),
+            options,
         )
 
 
@@ -154,6 +171,28 @@ def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
         return parse_members("--member", ",".join(members))
     except InvalidConfiguration as error:
         raise click.UsageError(error.fields["detail"]) from error
+
+
+def _fetch_waiting_members(cluster: str) -> dict[int, str]:
+    """Return the members of the new cluster, as the first node at these addresses has them in its configuration.
+
+    Raises:
+        NotAwaitingRestore: the node has data.
+        Unavailable: it does not answer. A restore needs all nodes.
+    """
+    from quiesce.client import Client
+    from quiesce.client.connections import split_addresses
+
+    address = split_addresses(cluster)[0]
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+        status = client.admin.status(address)
+    if status.serving != SERVING_STATE_AWAITING_RESTORE:
+        raise NotAwaitingRestore(node_id=status.node_id, address=address)
+    if not status.members:
+        raise click.UsageError(f"The node at {address} has no `members` setting. Give --member for each node.")
+    return parse_members(
+        "members", {member.node_id: f"{member.address}@{member.internal_port}" for member in status.members}
+    )
 
 
 def _restore_into_directories(
@@ -175,7 +214,7 @@ def _restore_into_directories(
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
-    opened_repository = open_repository(repository)
+    opened_repository = open_repository(require_repository_address(repository))
     manifest, protection = opened_repository.find_snapshot(snapshot_id, cluster_id), opened_repository.protection
     # The new cluster gets its own repository, because the old one may hold the last good copy.
     layout = build_layout(

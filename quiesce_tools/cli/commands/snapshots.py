@@ -463,12 +463,22 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
                 reason = "; ".join(decision.reasons)
                 if decision.snapshot_id in refused:
                     outcome, reason = "stays", refused[decision.snapshot_id]
-                rows.append([decision.snapshot_id, format_time(decision.at_ms), policy, outcome, reason])
-                entries.append(
-                    {**retention_decision_to_json(decision), "policy": policy, "outcome": outcome, "why": reason}
+                rows.append(
+                    [decision.snapshot_id, format_time(decision.at_ms), policy, decision.repository, outcome, reason]
                 )
-    columns = ("id", "time", "policy", "decision", "reason")
-    output.print_table(columns, rows, {"dry_run": dry_run, "snapshots": entries}, wide=["time"])
+                entries.append(
+                    {
+                        **retention_decision_to_json(decision),
+                        "policy": policy,
+                        "repository": decision.repository,
+                        "outcome": outcome,
+                        "why": reason,
+                    }
+                )
+    columns = ("id", "time", "policy", "repository", "decision", "reason")
+    has_copies = len({entry["repository"] for entry in entries}) > 1
+    wide_columns = ["time"] if has_copies else ["time", "repository"]
+    output.print_table(columns, rows, {"dry_run": dry_run, "snapshots": entries}, wide=wide_columns)
 
 
 def _describe_prune_loss(retention: Retention, policies: tuple[str, ...]) -> str:
@@ -481,7 +491,7 @@ def _describe_prune_loss(retention: Retention, policies: tuple[str, ...]) -> str
         [
             f"This deletes {len(deletions)} of {len(decisions)} snapshots.",
             *(
-                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  "
+                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  {deletion.repository}  "
                 f"{escape_to_single_line('; '.join(deletion.reasons))}"
                 for deletion in deletions
             ),

@@ -78,7 +78,7 @@ _DEFAULT_PORT = 7100
     "--repository",
     type=REPOSITORY,
     metavar="ADDRESS",
-    help="Repository for snapshots (default: in the directory of the cluster).",
+    help="Repository for snapshots (default: the last one, or one in the directory of the cluster).",
 )
 @click.option(
     "--repositories",
@@ -120,6 +120,8 @@ def start_local_cluster(
     )
     if existing_layout is not None:
         _check_options_match_layout(ctx, existing_layout)
+    if repository is not None:
+        layout = msgspec.structs.replace(layout, repository=repository)
     if repositories is not None:
         layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
     if not data.exists():
@@ -158,7 +160,6 @@ def _check_options_match_layout(ctx: click.Context, layout: ClusterLayout) -> No
     contradictions = {
         "nodes": (ctx.params["nodes"], len(layout.members)),
         "first_port": (ctx.params["first_port"], port),
-        "repository": (ctx.params["repository"], layout.repository),
         "host": (ctx.params["host"].strip("[]"), host),
     }
     for name, (requested, actual) in contradictions.items():

@@ -10,7 +10,7 @@ import msgspec
 
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
-from quiesce.errors import NotAuthenticated, UnknownToken
+from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
 from quiesce.text import escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import Role, User
 from quiesce_tools.cli.options import (
@@ -296,10 +296,10 @@ def logout(output: Output, cluster: str) -> None:
     """
     name, context = _find_tls_context(cluster)
     if context.token:
-        # The token may have expired, or may be revoked.
+        # The token may have expired, or may be revoked. The token of `quiesce init` has no user.
         with (
             Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": context.token}) as client,
-            contextlib.suppress(NotAuthenticated, UnknownToken),
+            contextlib.suppress(NotAuthenticated, UnknownToken, UnknownUser),
         ):
             client.users.revoke_tokens()
         _store_token(name, "")

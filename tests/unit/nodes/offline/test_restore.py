@@ -299,7 +299,6 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
         (["s1", "--repository", "/nonexistent", "--data", "{d}"], RepositoryMissing),
         (["s1", "--repository", "{r}", "--data", "{r}"], DirectoryNotEmpty),
         (["s1", "--data", "{d}"], click.UsageError),
-        (["s1", "--repository", "{r}"], click.UsageError),
         (["s1", "--repository", "{r}", "--data", "{d}", "--member", "1=a:1"], click.UsageError),
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=a"], click.UsageError),
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"], Unavailable),

@@ -31,7 +31,7 @@ from quiesce_core.daemon.process import run_daemon_process
 async def daemon():
     pass
 
-run_daemon_process(daemon, None)
+run_daemon_process(daemon, None, None)
 for number in (signal.SIGINT, signal.SIGTERM):
     os.kill(os.getpid(), number)
 sys.exit(10)

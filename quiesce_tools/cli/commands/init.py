@@ -1,0 +1,364 @@
+"""The command `quiesce init`: writes all that the hosts of a new or a recovered cluster need. See docs/decisions/0098.
+
+Repositories come first, because they fail most often and cannot be removed again. Until the end, a marker file has
+their keys. So the command can be repeated after any error or crash.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import click
+import msgspec
+
+from quiesce.addresses import parse_cluster_id
+from quiesce.contexts import ClusterContext, read_contexts, write_contexts
+from quiesce.errors import (
+    FileUnusable,
+    InvalidRequest,
+    QuiesceError,
+    RepositoryLocked,
+    RepositoryMissing,
+    RepositoryNotEncrypted,
+    SeveralClusters,
+    UnknownSnapshot,
+)
+from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
+from quiesce_core.base.durable_files import write_durably
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.format_file import MAX_LOCK_DAYS
+from quiesce_core.repository.key_files import KeyFile, read_kit
+from quiesce_core.repository.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
+from quiesce_core.repository.kit_file import KIT_SECRECY, KitRepository, RecoveryKit
+from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.recovery_kit import (
+    DEFAULT_KIT_FILE,
+    describe_repository,
+    ensure_cluster_key,
+    read_authority,
+    restore_key_objects,
+    write_authority,
+    write_kit,
+)
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
+from quiesce_core.server.signed_tokens import sign_token
+from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.host_directories import (
+    CERTIFICATE_DAYS,
+    CERTIFICATES_DIRECTORY,
+    ClusterPlan,
+    parse_hosts,
+    write_host_directory,
+)
+
+_UNFINISHED_MARKER = "init.unfinished"
+# The caller in the audit log.
+_FIRST_ADMIN = "first-admin"
+# The name of production's repository in a staging cluster.
+_SOURCE_REPOSITORY = "source"
+
+
+@dataclass(slots=True)
+class PreparedRepositories:
+    """The repositories of the cluster, after they were created or examined.
+
+    Args:
+        addresses: by name, for the coordinators.
+        keys: for the hosts.
+        kit_entries: for the new recovery kit.
+        latest_snapshots: by the name of each repository that can be restored. None: there are several histories.
+        report: one line for the operator about each repository.
+    """
+
+    addresses: dict[str, str] = field(default_factory=dict)
+    keys: list[str] = field(default_factory=list)
+    kit_entries: list[KitRepository] = field(default_factory=list)
+    latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
+    report: list[str] = field(default_factory=list)
+
+
+@click.command("init")
+@click.argument("name", default="")
+@click.option("--host", "host_texts", multiple=True, metavar="HOST[:PORT]", help="Host of a node. Repeatable.")
+@click.option("--repository", type=REPOSITORY, metavar="ADDRESS", help="Place for the encrypted repository.")
+@click.option("--repositories", default="", metavar="LIST", help="Repositories for copies: NAME=ADDRESS,…")
+@click.option(
+    "--lock-days",
+    type=click.IntRange(1, MAX_LOCK_DAYS),
+    metavar="DAYS",
+    help="For this time, snapshots cannot be deleted.",
+)
+@click.option(
+    "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
+)
+@click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
+@click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory for the files (default: NAME).")
+@pass_output
+def init_cluster(
+    output: Output,
+    name: str,
+    host_texts: tuple[str, ...],
+    repository: str | None,
+    repositories: str,
+    lock_days: int | None,
+    kit_path: Path | None,
+    staging: bool,
+    directory: Path | None,
+) -> None:
+    """Prepare the cluster NAME: one ready directory for each host.
+
+    $ quiesce init shop --host db1 --host db2 --repository s3://backups/shop
+
+    It also creates the encrypted repositories, the certificate authority, the recovery kit, and a context with all
+    rights. Use three or five hosts.
+
+    If the site is lost, use --from-kit. The kit has the name, the hosts and the repositories. Give only what has
+    changed, and the address of a repository that is gone.
+    """
+    kit = None if kit_path is None else read_kit(kit_path)
+    # The kit whose cluster continues here.
+    own_kit = None if staging else kit
+    if staging and (kit is None or name in ("", kit.cluster_name)):
+        raise click.UsageError("--staging needs --from-kit, and a NAME that differs from the one in the kit.")
+    if own_kit is not None:
+        name, host_texts = name or own_kit.cluster_name, host_texts or own_kit.hosts
+        if lock_days:
+            raise click.UsageError("The repositories of a kit keep their locks. Omit --lock-days.")
+    required = {"NAME": name, "--host": host_texts, "--repository": repository or own_kit}
+    if missing := [option for option, value in required.items() if not value]:
+        raise click.UsageError(f"Missing: {', '.join(missing)}.")
+    name, hosts = parse_cluster_id("NAME", name), parse_hosts(host_texts)
+    addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
+    addresses |= parse_named_repositories("--repositories", repositories)
+    directory, contexts = directory or Path(name).absolute(), read_contexts()
+
+    os.umask(0o077)
+    try:
+        new_keys = _begin_directory(directory)
+        prepared = PreparedRepositories()
+        if own_kit is not None:
+            _recover_repositories(prepared, own_kit, addresses)
+        else:
+            if kit is not None:
+                _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
+            _create_repositories(prepared, addresses, new_keys, lock_days or 0)
+        keys = list(dict.fromkeys(filter(None, prepared.keys)))
+        plan = ClusterPlan(name, hosts, prepared.addresses, keys, await_restore=kit is not None, staging=staging)
+        authority = directory / CERTIFICATES_DIRECTORY
+        if own_kit is not None and own_kit.authority is not None:
+            write_authority(own_kit.authority, authority)
+        else:
+            create_authority(authority)
+        new_kit = RecoveryKit(
+            cluster_name=name,
+            hosts=host_texts,
+            authority=read_authority(authority),
+            repositories=tuple(prepared.kit_entries),
+        )
+        write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
+        for host in hosts:
+            write_host_directory(directory, plan, host)
+        contexts.contexts[name] = ClusterContext(
+            plan.node_addresses,
+            plan.coordinator_addresses,
+            ca=str(authority / AUTHORITY),
+            token=_sign_admin_token(authority),
+        )
+        contexts.current = name
+        write_contexts(contexts)
+        (directory / _UNFINISHED_MARKER).unlink()
+    except OSError as error:
+        raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
+
+    if own_kit is not None and own_kit.authority is None:
+        output.print_message(f"Warning: the kit has no certificate authority. Clients need {authority / AUTHORITY}.")
+    next_command = _format_restore_command(prepared.latest_snapshots) if kit else _format_policy_command(plan)
+    result_json = {
+        "cluster_name": name,
+        "directory": str(directory),
+        "hosts": {host.node_address: str(directory / host.directory_name) for host in hosts},
+        "repositories": prepared.addresses,
+        "kit": str(directory / DEFAULT_KIT_FILE),
+        "context": name,
+        "next_command": next_command,
+    }
+    output.print_result(result_json, _format_next_steps(directory, plan, prepared.report, next_command))
+
+
+def _begin_directory(directory: Path) -> list[str]:
+    """Create the directory, or clean it after an unfinished attempt. Return the two keys for new repositories.
+
+    Raises:
+        FileUnusable: the directory has other files.
+        OSError: it cannot be written.
+    """
+    marker = directory / _UNFINISHED_MARKER
+    if marker.exists():
+        # They belong to the attempt: the directory was empty before it.
+        for path in (directory / CERTIFICATES_DIRECTORY, *(file.parent for file in directory.glob("*/node.toml"))):
+            shutil.rmtree(path, ignore_errors=True)
+    else:
+        directory.mkdir(parents=True, exist_ok=True)
+        if any(path.name != f"{_UNFINISHED_MARKER}.part" for path in directory.iterdir()):
+            raise FileUnusable(file=directory, detail="it is not empty. Choose a new directory with --directory")
+        write_durably(marker, f"{generate_key()}\n{generate_key()}\n".encode())
+    return marker.read_text().split()
+
+
+def _create_repositories(
+    prepared: PreparedRepositories, addresses: Mapping[str, str], keys: Sequence[str], lock_days: int
+) -> None:
+    """Create encrypted repositories, unless an unfinished attempt has done so.
+
+    Raises:
+        InvalidRequest: there is another repository at an address, or an address is given twice.
+        The errors of `create_repository`.
+    """
+    cluster_key, recovery_key = keys
+    for name, address in addresses.items():
+        try:
+            repository = open_repository(address, key=cluster_key)
+            is_foreign = not repository.protection.satisfies(Protection(encrypted=True, lock_days=lock_days))
+        except RepositoryMissing:
+            create_repository(
+                address, {CLUSTER_LABEL: cluster_key, RECOVERY_LABEL: recovery_key}, clock_ms(), lock_days
+            )
+            is_foreign = False
+        except (RepositoryLocked, RepositoryNotEncrypted):
+            is_foreign = True
+        if is_foreign:
+            raise InvalidRequest(
+                detail=f"there is a repository at {address} already. To recover its cluster, use --from-kit. "
+                "For a new cluster, choose another address"
+            )
+        entry = describe_repository(name, address, keys, clock_ms())
+        if any(other.id == entry.id for other in prepared.kit_entries):
+            raise InvalidRequest(detail=f"two repositories have the address {address}")
+        prepared.addresses[name] = address
+        prepared.kit_entries.append(entry)
+        prepared.report.append(f"Repository {name} created: {address}, {format_protection(True, entry.lock_days)}.")
+    prepared.keys.insert(0, cluster_key)
+
+
+def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addresses: Mapping[str, str]) -> None:
+    """Make the repositories of a kit usable again. One with a snapshot is enough, unless `addresses` names another.
+
+    Raises:
+        InvalidRequest: the kit has no repository of a name, or no repository has a snapshot.
+        The errors of a repository in `addresses`.
+    """
+    kit_names = [entry.name for entry in kit.repositories]
+    if unknown_names := {*addresses, DEFAULT_REPOSITORY} - {*kit_names}:
+        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`. It has: {', '.join(kit_names)}")
+    for kit_entry in kit.repositories:
+        name, address = kit_entry.name, addresses.get(kit_entry.name, kit_entry.address)
+        entry = msgspec.structs.replace(kit_entry, address=address)
+        try:
+            # With the address in the kit, another repository at this address is refused.
+            single_kit = msgspec.structs.replace(kit, repositories=(entry,))
+            # An empty place may be a wrong address or a missing mount. Only the operator can know.
+            restore_key_objects(single_kit, address, clock_ms(), name=name if name in addresses else "")
+            keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
+            entry = describe_repository(name, address, keys, clock_ms())
+            _find_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
+        except QuiesceError as error:
+            if name in addresses:
+                raise
+            reason = f"There is nothing at {address}." if isinstance(error, RepositoryMissing) else error.message()
+            option = "--repository " if name == DEFAULT_REPOSITORY else f"--repositories {name}="
+            prepared.report.append(
+                f"Warning: repository {name} cannot be used, so backups to it will fail. {reason} If it is gone for "
+                f"good, run this command again with `{option}ADDRESS`: an empty place, which may be the old one."
+            )
+        prepared.addresses[name] = address
+        prepared.keys.append(entry.cluster_key)
+        prepared.kit_entries.append(entry)
+    _check_restorable(prepared)
+
+
+def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, address: str) -> None:
+    """Let a staging cluster read production's repository. Nothing is written there, and no recovery key is passed on.
+
+    Raises:
+        InvalidRequest: it has no snapshot.
+        The errors of `open_repository`.
+    """
+    address = address or next((entry.address for entry in kit.repositories if entry.name == DEFAULT_REPOSITORY), "")
+    entry = kit.find_repository(open_repository(address, key=KeyFile.from_kit(kit)).id)
+    key_file = KeyFile(
+        (entry.cluster_key,) if entry and entry.cluster_key else (), problem="the kit has no cluster key"
+    )
+    _find_latest_snapshot(prepared, _SOURCE_REPOSITORY, address, key_file, kit.cluster_name)
+    _check_restorable(prepared)
+    prepared.addresses[_SOURCE_REPOSITORY] = address
+    prepared.keys += key_file.keys
+
+
+def _find_latest_snapshot(
+    prepared: PreparedRepositories, name: str, address: str, key_file: KeyFile, cluster_name: str
+) -> None:
+    """Record and report the newest snapshot of a cluster in a repository. Raises the errors of `open_repository`."""
+    try:
+        manifest = open_repository(address, key=key_file).find_snapshot(LATEST, cluster_name)
+    except UnknownSnapshot:
+        text = "It has no snapshot of all databases."
+    except SeveralClusters as error:
+        prepared.latest_snapshots[name], text = None, error.message()
+    else:
+        prepared.latest_snapshots[name] = manifest
+        text = (
+            f"Newest snapshot: {manifest.snapshot_id}, with the data of {format_time(manifest.log_position.time_ms)}."
+        )
+    prepared.report.append(f"Repository {name}: {address}. {text}")
+
+
+def _check_restorable(prepared: PreparedRepositories) -> None:
+    if not prepared.latest_snapshots:
+        raise InvalidRequest(detail=f"no repository of the kit has a snapshot. {' '.join(prepared.report).rstrip('.')}")
+
+
+def _sign_admin_token(authority: Path) -> str:
+    """Return a token with all rights. It needs no user, so it also works while the cluster waits for a restore."""
+    # The key is not kept: it would also open the internal ports.
+    with tempfile.TemporaryDirectory(dir=authority) as temp_name:
+        directory = Path(temp_name)
+        issue_certificate(authority, _FIRST_ADMIN, directory, days=CERTIFICATE_DAYS)
+        return sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
+
+
+def _format_restore_command(latest_snapshots: Mapping[str, Manifest | None]) -> str:
+    """Return the command that restores the newest snapshot. Among equal ones, the first repository is preferred."""
+    name, manifest = max(latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else 0)
+    option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
+    return f"quiesce restore {manifest.snapshot_id if manifest else LATEST}{option}"
+
+
+def _format_policy_command(plan: ClusterPlan) -> str:
+    copies = "".join(f" --copy-to {name}" for name in plan.repositories if name != DEFAULT_REPOSITORY)
+    return f'quiesce policies create nightly --cron "30 2 * * *" --keep-within 48h --keep-daily 14{copies}'
+
+
+def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str], next_command: str) -> str:
+    lines = [
+        *report,
+        f"Cluster {plan.name} is prepared in {directory}.",
+        f"Context `{plan.name}` is the current one now. Its token has all rights.",
+        "",
+        f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}",
+        "2. Copy the content of each directory to /etc/quiesce on its host, for the user `quiesce`. Start the daemons:",
+    ]
+    for host in plan.hosts:
+        units = "quiesce-node quiesce-coordinator" if host.coordinator_address else "quiesce-node"
+        lines.append(f"     {host.directory_name}/  systemctl enable --now {units}")
+    lines += ["3. Restore the data:" if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
+    return "\n".join(lines)
