@@ -208,7 +208,7 @@ def test_each_node_has_its_own_volume_and_all_have_the_repository(compose: dict[
             REPOSITORY: "repository",
             CERTIFICATES: "certificates",
         }
-    assert set(compose["volumes"]) == {*NODES, "repository", "certificates"}
+    assert set(compose["volumes"]) == {*NODES, *COORDINATORS, "repository", "certificates"}
 
 
 def test_health_check_uses_listen_address(compose: dict[str, Any]) -> None:
