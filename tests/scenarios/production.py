@@ -146,7 +146,8 @@ class Production:
 
         def have_started() -> bool:
             new_logs = ((daemon, daemon.log.read_bytes()[offset:]) for daemon, offset in pending.items())
-            return all(b'"listening' in log or b'"waiting for' in log or not daemon.running for daemon, log in new_logs)
+            events = (b'"listening', b'"waiting for', b'"joining')
+            return all(any(event in log for event in events) or not daemon.running for daemon, log in new_logs)
 
         until(have_started, 30, "the daemons start")
 

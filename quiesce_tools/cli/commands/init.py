@@ -7,6 +7,7 @@ their keys. So the command can be repeated after any error or crash.
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -36,7 +37,7 @@ from quiesce_core.repository.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
 from quiesce_core.repository.kit_file import KIT_SECRECY, KitRepository, RecoveryKit
-from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.recovery_kit import (
     DEFAULT_KIT_FILE,
     describe_repository,
@@ -141,6 +142,11 @@ def init_cluster(
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
     directory, contexts = directory or Path(name).absolute(), read_contexts()
+    # The context may have the only token of another cluster's administrator.
+    if name in contexts.contexts and own_kit is None and not (directory / _UNFINISHED_MARKER).exists():
+        raise InvalidRequest(
+            detail=f"there is a context `{name}` already. Choose another name, or run: quiesce context remove {name}"
+        )
 
     os.umask(0o077)
     try:
@@ -267,7 +273,9 @@ def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addr
             # With the address in the kit, another repository at this address is refused.
             single_kit = msgspec.structs.replace(kit, repositories=(entry,))
             # An empty place may be a wrong address or a missing mount. Only the operator can know.
-            restore_key_objects(single_kit, address, clock_ms(), name=name if name in addresses else "")
+            # A plain repository is never created anew.
+            may_create = name in addresses and entry.encrypted
+            restore_key_objects(single_kit, address, clock_ms(), name=name if may_create else "")
             keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
             entry = describe_repository(name, address, keys, clock_ms())
             _find_latest_snapshot(prepared, name, address, KeyFile.from_kit(single_kit), kit.cluster_name)
@@ -279,6 +287,11 @@ def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addr
             prepared.report.append(
                 f"Warning: repository {name} cannot be used, so backups to it will fail. {reason} If it is gone for "
                 f"good, run this command again with `{option}ADDRESS`: an empty place, which may be the old one."
+            )
+        if not entry.encrypted and any(other.encrypted for other in kit.repositories):
+            prepared.report.append(
+                f"Warning: repository {name} is not encrypted. The daemons use it only with "
+                f"{PLAIN_VARIABLE}={shlex.quote(address)}."
             )
         prepared.addresses[name] = address
         prepared.keys.append(entry.cluster_key)
@@ -295,9 +308,8 @@ def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, add
     """
     address = address or next((entry.address for entry in kit.repositories if entry.name == DEFAULT_REPOSITORY), "")
     entry = kit.find_repository(open_repository(address, key=KeyFile.from_kit(kit)).id)
-    key_file = KeyFile(
-        (entry.cluster_key,) if entry and entry.cluster_key else (), problem="the kit has no cluster key"
-    )
+    keys = (entry.cluster_key,) if entry and entry.cluster_key else ()
+    key_file = KeyFile(keys, problem="" if keys else "the kit has no cluster key")
     _find_latest_snapshot(prepared, _SOURCE_REPOSITORY, address, key_file, kit.cluster_name)
     _check_restorable(prepared)
     prepared.addresses[_SOURCE_REPOSITORY] = address
