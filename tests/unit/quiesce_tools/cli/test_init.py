@@ -56,6 +56,14 @@ def test_host_directories_work_at_any_path_and_lack_the_recovery_secrets(tmp_pat
     assert not (moved / "repository.key").stat().st_mode & 0o077
 
 
+def test_init_keeps_the_context_of_another_cluster() -> None:
+    assert run(INIT) == 0
+    contexts = read_contexts()
+    assert run(["init", "shop", "--host", "db9", "--repository", "./third", "--directory", "trial"]) != 0
+    assert read_contexts() == contexts
+    assert not Path("third").exists()
+
+
 def test_failed_init_can_be_repeated() -> None:
     Path("second").write_text("not a directory")
     assert run(INIT) != 0
@@ -66,6 +74,7 @@ def test_failed_init_can_be_repeated() -> None:
 
 def test_init_overwrites_neither_directory_nor_repository(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(INIT) == 0
+    assert run(["context", "remove", "shop"]) == 0
     kit = Path("shop/recovery-kit.toml").read_bytes()
     assert run(INIT) != 0
     assert "--directory" in capsys.readouterr().err
