@@ -21,7 +21,7 @@ TIMESTAMP_FIELDS = frozenset(
     (
         "acquired_ms", "at_ms", "certificate_expires_ms", "clock_ms", "created_ms", "delete_before_ms", "ended_ms",
         "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms",
-        "started_ms", "time_ms", "verified_ms",
+        "started_ms", "time_ms", "verified_ms", "written_ms",
     )
 )  # fmt: skip
 

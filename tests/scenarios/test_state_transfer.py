@@ -74,9 +74,9 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         assert len(logged(cluster, "checkpoint made")) == len(sent) == 1
         assert len(offers) >= 3
         # Nothing that was there came again.
-        assert offers[1]["there"] == before
-        assert offers[-1]["there"] > before + (2 << 20)
-        assert sent[0]["sent"] == sent[0]["bytes"] - offers[-1]["there"]
+        assert offers[1]["received_bytes"] == before
+        assert offers[-1]["received_bytes"] > before + (2 << 20)
+        assert sent[0]["sent"] == sent[0]["bytes"] - offers[-1]["received_bytes"]
         # The pair that is left is the leader and the new one: it holds what was written.
         client.admin.remove_node(lost)
         check_all(writers, contents(client))

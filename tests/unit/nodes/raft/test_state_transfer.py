@@ -141,7 +141,7 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
         assert [offer["files"] >= minimum for offer, minimum in zip(offers, (0, 4, 8), strict=True)] == [True] * 3
         # Nothing that was there came again.
         sent = logged.of("checkpoint sent")[0]
-        assert sent["sent"] == sent["bytes"] - offers[-1]["there"]
+        assert sent["sent"] == sent["bytes"] - offers[-1]["received_bytes"]
         # Nothing is left of it on either side.
         await until(lambda: not [*tmp_path.glob("*/raft/incoming/*"), *tmp_path.glob("*/raft/outgoing/*")])
 

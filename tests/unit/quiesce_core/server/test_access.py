@@ -115,7 +115,7 @@ def test_signed_token_authenticates_daemon(certificates: Path) -> None:
     assert time.time() < expires_s < time.time() + 3_600
 
 
-def test_invalid_signed_tokens_are_refused(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
     directory, authority = certificates / "node-2", (certificates / "ca.crt").read_bytes()
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
     header = jwt.get_unverified_header(token)
@@ -130,9 +130,9 @@ def test_invalid_signed_tokens_are_refused(certificates: Path, monkeypatch: pyte
     create_authority(other)
     with pytest.raises(NotAuthenticated, match="another authority"):
         signed_tokens.verify_token(token, (other / "ca.crt").read_bytes())
-    monkeypatch.setattr(signed_tokens, "_TOKEN_TTL_S", -signed_tokens._LEEWAY_S - 1)
+    expired = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", -signed_tokens._LEEWAY_S - 1)
     with pytest.raises(NotAuthenticated, match="expired"):
-        signed_tokens.verify_token(signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key"), authority)
+        signed_tokens.verify_token(expired, authority)
 
 
 def test_certificate_without_daemon_dns_name_is_refused(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
