@@ -305,11 +305,13 @@ class Engine:
 
         Snapshots and iterators that are still in use stay readable. They keep the files open until they are released.
         """
-        self._db.cancel_all_background(True)
         for cursor in list(self._cursors):
             cursor.close()
         self._handles.clear()
+        # A released column family flushes its memtable, so the next start has no WAL to replay. RocksDB refuses that
+        # flush after its background work has stopped.
         self._families.clear()
+        self._db.cancel_all_background(True)
         # Rdict.close() would flush first, which is not necessary: no data is lost without it.
         del self._db
 
