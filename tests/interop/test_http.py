@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from quiesce.v1 import access_pb2
 from tests.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 from tests.interop.jars import EngineUnavailable, fetch_jars
 from tests.paths import ROOT, skip_for_missing_tool
@@ -146,11 +145,9 @@ def orientdb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def quiesce(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """`quiesce web`, by its port."""
+    """`quiesce web`, by its port. Its cluster has no TLS and no users, so it accepts every password."""
     directory = tmp_path_factory.mktemp("cluster")
     with Cluster(directory, size=1) as cluster:
-        with cluster.client() as client:
-            client.users.create("root", password=PASSWORD, roles=[access_pb2.ROLE_DEVELOPER])
         (port,) = free_ports(1)
         web = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], directory / "web.log")
         web.start()
