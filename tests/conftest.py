@@ -1,7 +1,10 @@
 """What all tests share: where the project is, its settings, and the markers of the tests."""
 
+import ast
+import gc
 import os
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -26,6 +29,25 @@ settings.register_profile("ci", derandomize=True, deadline=None)
 # How long an example takes says what else the machine does.
 settings.register_profile("here", deadline=None)
 settings.load_profile("ci" if os.environ.get("CI") else "here")
+
+
+def _parse_without_collection(*arguments, _parse=ast.parse, **options):
+    """Call `ast.parse` while the garbage collector rests.
+
+    The collector may find a failed task of an earlier test, and log its traceback. That calls `ast.parse` inside
+    `ast.parse`, and Python 3.11 and 3.12 then raise SystemError (python/cpython#106905).
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return _parse(*arguments, **options)
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+if sys.version_info < (3, 13):
+    ast.parse = _parse_without_collection
 
 
 @pytest.fixture(scope="session")
