@@ -358,7 +358,9 @@ class SessionWriter:
                 raise error
             attempts.contacted.update(dict.fromkeys(error.fields["addresses"].split(", ")))
             attempts.last_error = error
-            raise attempts.build_timeout_error(time.monotonic() - attempts.started_s)
+            # A write with a longer timeout than the client's has time for another attempt.
+            if attempts.check_remaining_s(time.monotonic()) <= self._calls.timeout_s:
+                raise attempts.build_timeout_error(time.monotonic() - attempts.started_s)
 
     async def _open_session(self) -> QuiesceError | None:
         # A repeated request may open a second session. It is never used, and it expires. These attempts get less time

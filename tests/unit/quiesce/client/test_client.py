@@ -442,6 +442,13 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: FakeCl
     assert cluster.write(delayed(client, 2)).written == []
 
 
+async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: FakeCluster) -> None:
+    cluster.nodes[0].before["OpenSession"] = [hang()] * 3
+    async with AsyncClient(cluster.addresses, timeout_s=0.5) as client:
+        await client.write("d", WRITE, timeout_s=30)
+    assert len(cluster.applied) == 1
+
+
 async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
     monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
