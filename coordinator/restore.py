@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
 from quiesce.client import AsyncAdmin
-from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority
+from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority, Unavailable
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     Member,
@@ -23,6 +23,9 @@ from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 STATUS_TIMEOUT_S = 5.0
+# How long a node may take to start as a member, after its connection broke.
+CONFIRM_TIMEOUT_S = 15.0
+_POLL_INTERVAL_S = 0.2
 
 
 def check_members(members: Sequence[Member]) -> None:
@@ -101,16 +104,11 @@ async def restore_cluster(
     changed = asyncio.Event()
 
     async def restore_member(member: Member) -> None:
-        done = False
-        responses = nodes.restore_node(member.address, request, idle_s=idle_s)
-        async with contextlib.aclosing(responses):  # type: ignore[type-var]
-            async for progress in responses:
+        async with contextlib.aclosing(_restore_node(nodes, member, request, idle_s)) as progresses:
+            async for progress in progresses:
                 progress.node_id = member.node_id
-                done = progress.done
                 latest[member.node_id] = progress
                 changed.set()
-        if not done:
-            raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
 
     tasks = [asyncio.create_task(restore_member(member)) for member in request.members]
     for task in tasks:
@@ -132,3 +130,44 @@ async def restore_cluster(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _restore_node(
+    nodes: AsyncAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
+) -> AsyncGenerator[RestoreProgress, None]:
+    """Load the snapshot into one member, and yield its progress. The last item is `done`."""
+    progress = RestoreProgress()
+    responses = nodes.restore_node(member.address, request, idle_s=idle_s)
+    try:
+        async with contextlib.aclosing(responses):  # type: ignore[type-var]
+            async for progress in responses:
+                yield progress
+                if progress.done:
+                    return
+    except Unavailable:
+        # A node that has finished closes its connections, and gRPC may then drop the last messages.
+        status = await _fetch_restored_status(nodes, member, request.cluster_id)
+        if status is None:
+            raise
+        final = RestoreProgress(done=True)
+        final.MergeFrom(progress)
+        if status.supported_level >= FULL_STATE_LEVEL:
+            final.exclusions.CopyFrom(request.exclusions)
+        yield final
+    else:
+        raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
+
+
+async def _fetch_restored_status(nodes: AsyncAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
+    """Return the status of a node that runs in the new cluster. Return None if it does not, or does not answer.
+
+    Only this restore has the cluster's random id, and a node stores the id after all data.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+            while True:
+                with contextlib.suppress(QuiesceError):
+                    status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
+                    return status if status.cluster_id == cluster_id else None
+                await asyncio.sleep(_POLL_INTERVAL_S)
+    return None

@@ -117,7 +117,8 @@ def _copy_project(target: Path) -> None:
     for name in _COPIED:
         source = _ROOT / name
         if source.is_dir():
-            skip = shutil.ignore_patterns("__pycache__", ".hypothesis")
+            # Compiled modules save seconds in each run. Those of pytest contain the paths of the original.
+            skip = shutil.ignore_patterns("*-pytest-*.pyc", ".hypothesis")
             shutil.copytree(source, target / name, ignore=skip, symlinks=True)
         else:
             shutil.copy2(source, target / name)

@@ -116,6 +116,35 @@ async def test_restore_fails_if_node_ends_early() -> None:
         await collect(nodes)
 
 
+class DisconnectingNodes(FakeNodes):
+    """The connection of node 2 breaks before its last message. After a pause the node reports `cluster_id`."""
+
+    def __init__(self, cluster_id: str | None) -> None:
+        super().__init__()
+        self.fail["n:2"] = errors.Unavailable(addresses="n:2", seconds="0.1", detail="Broken pipe")
+        self.hang.set()
+        self._statuses = iter([None, NodeStatus(cluster_id=cluster_id)] if cluster_id is not None else [])
+
+    async def status(self, node: int | str, *, timeout_s: float | None = None) -> NodeStatus:
+        if (status := next(self._statuses, None)) is None:
+            raise self.fail["n:2"]
+        return status
+
+
+async def test_restore_succeeds_if_only_the_last_message_is_lost() -> None:
+    seen = await collect(DisconnectingNodes(REQUEST.cluster_id))
+    assert sorted(progress.node_id for progress in seen if progress.done) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("cluster_id", ["", "another", None], ids=["waits again", "another cluster", "dead"])
+async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
+    cluster_id: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordinator.restore.CONFIRM_TIMEOUT_S", 0.5)
+    with pytest.raises(errors.Unavailable, match="Broken pipe"):
+        await collect(DisconnectingNodes(cluster_id))
+
+
 async def test_restore_checks_all_members_first() -> None:
     nodes = FakeNodes()
     nodes.holding.add("n:3")
