@@ -9,7 +9,6 @@ import base64
 import json
 import re
 import textwrap
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -139,6 +138,9 @@ def parse_kit(text: str) -> RecoveryKit:
     Raises:
         ValueError: the text is damaged or incomplete, or has a newer format. The message contains no secret.
     """
+    # Every worker imports this module, and few read a kit.
+    import tomllib
+
     document = tomllib.loads(text)
     if document.get("format") != _FORMAT_NAME or document.get("version") != _VERSION:
         raise ValueError(f"it has version {document.get('version')}; this software knows {_FORMAT_NAME} {_VERSION}")
