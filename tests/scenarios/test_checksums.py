@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,8 +59,10 @@ def cluster_with(directory: Path, *bugs: Mutant, size: int = 3) -> Iterator[Clus
     for mutant in (NO_SAMPLE, *bugs):
         (code / mutant.path).write_text(mutant.plant((code / mutant.path).read_text()))
     cluster = Cluster(directory, size=size)
+    # A worker ignores its current directory.
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(code), str(ROOT)))}
     for node, daemon in cluster.nodes.items():
-        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, directory=code)
+        cluster.nodes[node] = Daemon(daemon.arguments, daemon.log, directory=code, environment=environment)
         # The launcher has imported the code without the bug.
         cluster.nodes[node].launcher = None  # type: ignore[misc]
     with cluster:
