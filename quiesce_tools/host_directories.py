@@ -57,13 +57,15 @@ def parse_hosts(texts: Sequence[str]) -> list[Host]:
         host = Host(node_id, address, directory_name)
         if "/" in text or directory_name.startswith(".") or directory_name == CERTIFICATES_DIRECTORY:
             raise InvalidConfiguration(detail=f"--host: `{text}` is not HOST or HOST:PORT")
+        if to_client_address(address).startswith(("0.0.0.0:", "[::]:")) or host.coordinator_address.endswith(":0"):
+            raise InvalidConfiguration(detail=f"--host: other hosts cannot connect to `{text}`")
         for daemon_address in filter(
             None, (to_client_address(address), to_internal_address(address), host.coordinator_address)
         ):
-            if daemon_address in used_addresses:
+            if daemon_address.lower() in used_addresses:
                 detail = f"--host: two daemons would use {daemon_address}. A coordinator uses the port below its node's"
                 raise InvalidConfiguration(detail=detail)
-            used_addresses.add(daemon_address)
+            used_addresses.add(daemon_address.lower())
         hosts.append(host)
     return hosts
 

@@ -46,6 +46,8 @@ from quiesce_core.server.calls import Context, get_peer_host
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 _PASSWORD_CHARACTERS = range(8, 1_001)
 _DESCRIPTION_CHARACTERS = 200
+# Callers see only this beginning of the hash of a token, as its id.
+_TOKEN_ID_CHARACTERS = 16
 # How long the token of a log-in is valid.
 LOG_IN_TTL_MS = 7 * 24 * 3_600_000
 _MAX_CHANGE_ATTEMPTS = 5
@@ -91,7 +93,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             caller.require_right(RIGHT_COORDINATE)
             caller = await self._tokens.authenticate(request.token)
         account = self._state.store.state.accounts.get(caller.name)
-        return account.user if account is not None else User(name=caller.name)
+        return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
 
     async def Create(self, request: access_pb2.CreateUserRequest, context: Context) -> User:
         """Create a user."""
@@ -164,7 +166,8 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()
         accounts = self._state.store.state.accounts
-        users, token = paginate(request, (accounts[name].user for name in sorted(accounts)), lambda user: user.name)
+        all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
+        users, token = paginate(request, all_users, lambda user: user.name)
         return access_pb2.ListUsersResponse(users=users, next_page_token=token)
 
     async def CreateToken(self, request: access_pb2.CreateTokenRequest, context: Context) -> Token:
@@ -228,6 +231,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             return changed
 
         await self._change_account(context, name, append_token)
+        info.id = info.id[:_TOKEN_ID_CHARACTERS]
         return Token(token=token, info=info)
 
     async def _change_account(
@@ -252,8 +256,17 @@ class UsersService(access_pb2_grpc.UsersServicer):
                 if attempt == _MAX_CHANGE_ATTEMPTS - 1:
                     raise
                 continue
-            return changed.user
+            return _hide_token_hashes(changed.user)
         raise AssertionError
+
+
+def _hide_token_hashes(stored_user: User) -> User:
+    """Return a user for an answer. In the replicated state, the id of a token is its whole hash."""
+    user = User()
+    user.CopyFrom(stored_user)
+    for info in user.tokens:
+        info.id = info.id[:_TOKEN_ID_CHARACTERS]
+    return user
 
 
 def _require_account(account: Account | None, name: str) -> Account:

@@ -127,6 +127,7 @@ def check_repository(
         if pack not in recheck_packs
     )
     damaged_names = set()
+    selected_bytes = sum(complete_sizes[pack] for pack in (*recheck_packs, *next_packs))
     for pack in (*recheck_packs, *next_packs):
         name = storage.format_pack_name(pack)
         try:
@@ -135,7 +136,7 @@ def check_repository(
             damages.append(ObjectDamage(name, error, needed_by[pack]))
             damaged_names.add(name)
         read_bytes += complete_sizes[pack]
-        progress(read_bytes, int(read_fraction * total_bytes))
+        progress(read_bytes, selected_bytes)
         # A copy that can only be read can be checked, too. Then each check begins at the same place.
         with contextlib.suppress(RepositoryUnusable, RepositoryFull):
             if pack in next_packs:

@@ -50,6 +50,8 @@ from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.storage import ObjectStore
 from quiesce_core.server.certificates import compute_fingerprints, export_authority, import_authority
+from quiesce_core.server.signed_tokens import compute_authority_fingerprints
+from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import compute_digest
 
 DEFAULT_KIT_FILE = "recovery-kit.toml"
@@ -187,6 +189,17 @@ def has_current_master_keys(kit: RecoveryKit, repository_id: str, keyring: Keyri
     """Return whether a kit opens all snapshots of a repository without `keys/`."""
     repository = kit.find_repository(repository_id)
     return repository is not None and decode_master_keys(repository) == keyring.master_keys
+
+
+def has_replaced_authority(kit: RecoveryKit, manifest: Manifest) -> bool:
+    """Return whether a snapshot is newer than a kit, and its cluster trusted only other certificate authorities."""
+    if kit.authority is None or not manifest.authority_fingerprints or manifest.log_position.time_ms <= kit.written_ms:
+        return False
+    try:
+        kit_fingerprints = compute_authority_fingerprints(kit.authority.certificates.encode())
+    except ValueError:
+        return False  # `write_authority` reports the damage
+    return set(kit_fingerprints).isdisjoint(manifest.authority_fingerprints)
 
 
 def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, file: str) -> None:

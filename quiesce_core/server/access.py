@@ -459,5 +459,5 @@ class MethodAccess:
 
 
 def hash_token(token: str) -> str:
-    """Return the id of a user's token: its hash, which is all that the cluster stores."""
+    """Return the hash of a user's token, which is all that the cluster stores. The token's id is its beginning."""
     return hashlib.sha256(token.encode()).hexdigest()

@@ -156,6 +156,27 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         changes={"_find_newer_object(EncryptedStore(objects, keyring))": "None"},
     ),
     Mutant(
+        "an-old-kit-revives-its-authority",
+        breaks="after a recovery with an old kit, a certificate authority whose key has leaked is valid again",
+        kill="pytest tests/unit/quiesce_tools/cli/test_init.py -k replaced_authority",
+        where="quiesce_tools.cli.commands.init:_recover_authority",
+        changes={"has_replaced_authority(kit, manifest)": "False"},
+    ),
+    Mutant(
+        "init-creates-a-plain-repository",
+        breaks="a changed recovery kit makes the recovered cluster store its snapshots without encryption",
+        kill="pytest tests/unit/quiesce_tools/cli/test_init.py -k no_plain_repository",
+        where="quiesce_tools.cli.commands.init:_recover_repositories",
+        changes={"name in addresses and entry.encrypted": "name in addresses"},
+    ),
+    Mutant(
+        "init-takes-a-missing-mount-for-a-lost-repository",
+        breaks="a recovered cluster writes its snapshots below an empty mount point",
+        kill="pytest tests/unit/quiesce_tools/cli/test_init.py -k no_unnamed_repository",
+        where="quiesce_tools.cli.commands.init:_recover_repositories",
+        changes={"name in addresses and entry.encrypted": "entry.encrypted"},
+    ),
+    Mutant(
         "a-kit-trusts-replayed-slots",
         breaks="key objects from before a rotation hide the newer master keys of the recovery kit",
         kill="pytest tests/unit/quiesce_core/repository/test_recovery_kit.py -k before_its_rotation",

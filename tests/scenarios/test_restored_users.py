@@ -90,8 +90,8 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
 ) -> None:
     address, authority, kept, leaked = source.cluster.addresses, certificates / "ca.crt", *source.tokens.values()
     listed = run_json("tokens", "--user=web", f"--cluster={address}")["tokens"]
-    assert {token["description"]: token["id"] for token in listed}["leaked"] == hash_token(leaked)
-    revoke = ("tokens", "revoke", hash_token(leaked)[:12], f"--cluster={address}")
+    assert {token["description"]: token["id"] for token in listed}["leaked"] == hash_token(leaked)[:16]
+    revoke = ("tokens", "revoke", hash_token(leaked), f"--cluster={address}")
     assert run_json(*revoke)["user"] == "web"
     refused(quiesce(*revoke), UnknownTokenId)
     assert [is_accepted(address, authority, token) for token in (kept, leaked)] == [True, False]
@@ -99,7 +99,7 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
         later = client.users.create_token("web").token
 
         def is_audited() -> bool:
-            return any(entry.subject["id"] == hash_token(leaked) for entry in client.audit.verify()[0])
+            return any(entry.subject["id"] == hash_token(leaked)[:16] for entry in client.audit.verify()[0])
 
         until(is_audited, 10, "the audit log has the revocation")
 

@@ -31,7 +31,7 @@ from quiesce.errors import (
 )
 from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
 from quiesce_core.base.durable_files import write_durably
-from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories
+from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.key_files import KeyFile, read_kit
@@ -42,6 +42,7 @@ from quiesce_core.repository.recovery_kit import (
     DEFAULT_KIT_FILE,
     describe_repository,
     ensure_cluster_key,
+    has_replaced_authority,
     read_authority,
     restore_key_objects,
     write_authority,
@@ -58,6 +59,7 @@ from quiesce_tools.host_directories import (
     CERTIFICATE_DAYS,
     CERTIFICATES_DIRECTORY,
     ClusterPlan,
+    Host,
     parse_hosts,
     write_host_directory,
 )
@@ -78,7 +80,8 @@ class PreparedRepositories:
         keys: for the hosts.
         kit_entries: for the new recovery kit.
         latest_snapshots: by the name of each repository that can be restored. None: there are several histories.
-        report: one line for the operator about each repository.
+        report: one line for the operator about each repository that can be used.
+        warnings: what will not work, each with its remedy.
     """
 
     addresses: dict[str, str] = field(default_factory=dict)
@@ -86,6 +89,11 @@ class PreparedRepositories:
     kit_entries: list[KitRepository] = field(default_factory=list)
     latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
     report: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def find_newest_snapshot(self) -> tuple[str, Manifest | None]:
+        """Return a repository with the newest snapshot, and that snapshot. Among equal ones, the first is preferred."""
+        return max(self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else 0)
 
 
 @click.command("init")
@@ -142,18 +150,16 @@ def init_cluster(
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
     directory, contexts = directory or Path(name).absolute(), read_contexts()
-    # The context may have the only token of another cluster's administrator.
-    if name in contexts.contexts and own_kit is None and not (directory / _UNFINISHED_MARKER).exists():
-        raise InvalidRequest(
-            detail=f"there is a context `{name}` already. Choose another name, or run: quiesce context remove {name}"
-        )
+    if name in contexts.contexts and (own_kit is None or name != own_kit.cluster_name):
+        _check_context_replaceable(name, contexts.contexts[name], directory)
+    _check_addresses(addresses, directory, own_kit)
 
     os.umask(0o077)
     try:
-        new_keys = _begin_directory(directory)
+        new_keys = _begin_directory(directory, hosts)
         prepared = PreparedRepositories()
         if own_kit is not None:
-            _recover_repositories(prepared, own_kit, addresses)
+            _recover_repositories(prepared, own_kit, addresses, directory)
         else:
             if kit is not None:
                 _add_source_repository(prepared, kit, addresses.pop(_SOURCE_REPOSITORY, ""))
@@ -161,19 +167,20 @@ def init_cluster(
         keys = list(dict.fromkeys(filter(None, prepared.keys)))
         plan = ClusterPlan(name, hosts, prepared.addresses, keys, await_restore=kit is not None, staging=staging)
         authority = directory / CERTIFICATES_DIRECTORY
-        if own_kit is not None and own_kit.authority is not None:
-            write_authority(own_kit.authority, authority)
-        else:
+        if own_kit is None:
             create_authority(authority)
+        else:
+            _recover_authority(prepared, own_kit, authority)
         new_kit = RecoveryKit(
             cluster_name=name,
             hosts=host_texts,
             authority=read_authority(authority),
             repositories=tuple(prepared.kit_entries),
         )
-        write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         for host in hosts:
             write_host_directory(directory, plan, host)
+        # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
+        write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         contexts.contexts[name] = ClusterContext(
             plan.node_addresses,
             plan.coordinator_addresses,
@@ -186,9 +193,7 @@ def init_cluster(
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
 
-    if own_kit is not None and own_kit.authority is None:
-        output.print_message(f"Warning: the kit has no certificate authority. Clients need {authority / AUTHORITY}.")
-    next_command = _format_restore_command(prepared.latest_snapshots) if kit else _format_policy_command(plan)
+    next_command = _format_restore_command(prepared) if kit else _format_policy_command(plan)
     result_json = {
         "cluster_name": name,
         "directory": str(directory),
@@ -196,12 +201,44 @@ def init_cluster(
         "repositories": prepared.addresses,
         "kit": str(directory / DEFAULT_KIT_FILE),
         "context": name,
+        "warnings": prepared.warnings,
         "next_command": next_command,
     }
     output.print_result(result_json, _format_next_steps(directory, plan, prepared.report, next_command))
+    for warning in prepared.warnings:
+        output.print_message(f"Warning: {warning}")
 
 
-def _begin_directory(directory: Path) -> list[str]:
+def _check_context_replaceable(name: str, context: ClusterContext, directory: Path) -> None:
+    """Raise InvalidRequest, unless an unfinished attempt in this directory has written the context."""
+    # The context may have the only token of another cluster's administrator.
+    if (
+        context.ca != str(directory / CERTIFICATES_DIRECTORY / AUTHORITY)
+        or not (directory / _UNFINISHED_MARKER).exists()
+    ):
+        raise InvalidRequest(
+            detail=f"there is a context `{name}` already. Choose another name, or run: quiesce context remove {name}"
+        )
+
+
+def _check_addresses(addresses: Mapping[str, str], directory: Path, own_kit: RecoveryKit | None) -> None:
+    """Raise InvalidRequest for a repository in the new directory, or at the address of another one in the kit."""
+    for name, address in addresses.items():
+        location = parse_repository_address(address)
+        if isinstance(location, Path) and location.is_relative_to(directory):
+            raise InvalidRequest(
+                detail=f"repository {address} is in {directory}, the directory for the files of the hosts. Choose a "
+                "place that all hosts have mounted"
+            )
+        for entry in own_kit.repositories if own_kit else ():
+            if entry.name not in addresses and entry.has_address(location):
+                raise InvalidRequest(
+                    detail=f"{address} is repository {entry.name} of the kit, and is used without an option. If "
+                    f"repository {name} is lost, give an empty place for its future snapshots"
+                )
+
+
+def _begin_directory(directory: Path, hosts: Sequence[Host]) -> list[str]:
     """Create the directory, or clean it after an unfinished attempt. Return the two keys for new repositories.
 
     Raises:
@@ -211,7 +248,9 @@ def _begin_directory(directory: Path) -> list[str]:
     marker = directory / _UNFINISHED_MARKER
     if marker.exists():
         # They belong to the attempt: the directory was empty before it.
-        for path in (directory / CERTIFICATES_DIRECTORY, *(file.parent for file in directory.glob("*/node.toml"))):
+        host_directories = [directory / host.directory_name for host in hosts]
+        host_directories += [file.parent for file in directory.glob("*/node.toml")]
+        for path in (directory / CERTIFICATES_DIRECTORY, *host_directories):
             shutil.rmtree(path, ignore_errors=True)
     else:
         directory.mkdir(parents=True, exist_ok=True)
@@ -256,7 +295,9 @@ def _create_repositories(
     prepared.keys.insert(0, cluster_key)
 
 
-def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addresses: Mapping[str, str]) -> None:
+def _recover_repositories(
+    prepared: PreparedRepositories, kit: RecoveryKit, addresses: Mapping[str, str], directory: Path
+) -> None:
     """Make the repositories of a kit usable again. One with a snapshot is enough, unless `addresses` names another.
 
     Raises:
@@ -273,7 +314,7 @@ def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addr
             # With the address in the kit, another repository at this address is refused.
             single_kit = msgspec.structs.replace(kit, repositories=(entry,))
             # An empty place may be a wrong address or a missing mount. Only the operator can know.
-            # A plain repository is never created anew.
+            # A plain repository is never created, because a changed kit could switch the encryption off in this way.
             may_create = name in addresses and entry.encrypted
             restore_key_objects(single_kit, address, clock_ms(), name=name if may_create else "")
             keys = [ensure_cluster_key(single_kit, address, clock_ms()), entry.recovery_key] if entry.encrypted else []
@@ -282,21 +323,50 @@ def _recover_repositories(prepared: PreparedRepositories, kit: RecoveryKit, addr
         except QuiesceError as error:
             if name in addresses:
                 raise
-            reason = f"There is nothing at {address}." if isinstance(error, RepositoryMissing) else error.message()
-            option = "--repository " if name == DEFAULT_REPOSITORY else f"--repositories {name}="
-            prepared.report.append(
-                f"Warning: repository {name} cannot be used, so backups to it will fail. {reason} If it is gone for "
-                f"good, run this command again with `{option}ADDRESS`: an empty place, which may be the old one."
-            )
+            prepared.warnings.append(_format_unusable_repository(entry, error, directory))
         if not entry.encrypted and any(other.encrypted for other in kit.repositories):
-            prepared.report.append(
-                f"Warning: repository {name} is not encrypted. The daemons use it only with "
+            prepared.warnings.append(
+                f"Repository {name} is not encrypted. The daemons use it only with "
                 f"{PLAIN_VARIABLE}={shlex.quote(address)}."
             )
         prepared.addresses[name] = address
         prepared.keys.append(entry.cluster_key)
         prepared.kit_entries.append(entry)
     _check_restorable(prepared)
+
+
+def _format_unusable_repository(entry: KitRepository, error: QuiesceError, directory: Path) -> str:
+    sentences = [f"Backups to repository {entry.name} will fail."]
+    sentences.append(
+        f"There is nothing at {entry.address}." if isinstance(error, RepositoryMissing) else error.message()
+    )
+    if isinstance(error, RepositoryMissing) and entry.lock_days:
+        sentences.append("Deleted snapshots are hidden until their locks end: docs/guide/disaster.md brings them back.")
+    if entry.encrypted:
+        option = "--repository " if entry.name == DEFAULT_REPOSITORY else f"--repositories {entry.name}="
+        sentences.append(
+            f"If it is gone for good, delete {directory}, and run this command again with `{option}ADDRESS`: an empty "
+            "place, which may be the old one."
+        )
+    return " ".join(sentences)
+
+
+def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> None:
+    """Write the kit's certificate authority. Create a new one if the kit has none, or one that was replaced since."""
+    _, manifest = prepared.find_newest_snapshot()
+    if kit.authority is None:
+        reason = "The kit has no certificate authority."
+    elif manifest is not None and has_replaced_authority(kit, manifest):
+        # It may have been replaced because its key has leaked. The applications do not trust it anyway.
+        reason = (
+            "The certificate authority of this kit was replaced before the newest snapshot. If you have a newer kit, "
+            f"delete {authority.parent}, and use that kit."
+        )
+    else:
+        write_authority(kit.authority, authority)
+        return
+    create_authority(authority)
+    prepared.warnings.append(f"{reason} The cluster has a new authority, so all clients need {authority / AUTHORITY}.")
 
 
 def _add_source_repository(prepared: PreparedRepositories, kit: RecoveryKit, address: str) -> None:
@@ -336,7 +406,8 @@ def _find_latest_snapshot(
 
 def _check_restorable(prepared: PreparedRepositories) -> None:
     if not prepared.latest_snapshots:
-        raise InvalidRequest(detail=f"no repository of the kit has a snapshot. {' '.join(prepared.report).rstrip('.')}")
+        reasons = " ".join((*prepared.report, *prepared.warnings))
+        raise InvalidRequest(detail=f"no snapshot can be read from the repositories of the kit. {reasons.rstrip('.')}")
 
 
 def _sign_admin_token(authority: Path) -> str:
@@ -348,9 +419,8 @@ def _sign_admin_token(authority: Path) -> str:
         return sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
 
 
-def _format_restore_command(latest_snapshots: Mapping[str, Manifest | None]) -> str:
-    """Return the command that restores the newest snapshot. Among equal ones, the first repository is preferred."""
-    name, manifest = max(latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else 0)
+def _format_restore_command(prepared: PreparedRepositories) -> str:
+    name, manifest = prepared.find_newest_snapshot()
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
     return f"quiesce restore {manifest.snapshot_id if manifest else LATEST}{option}"
 

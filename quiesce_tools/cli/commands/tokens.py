@@ -81,7 +81,8 @@ def revoke_token(output: Output, token_id: str, cluster: str) -> None:
             (user.name, token.id)
             for user in _fetch_users(client, "")
             for token in user.tokens
-            if token.id.startswith(token_id)
+            # The argument may also be the whole hash, which is longer than the id.
+            if token.id.startswith(token_id) or token_id.startswith(token.id)
         ]
         if len(matches) != 1:
             raise UnknownTokenId(token=token_id, count=len(matches))

@@ -258,7 +258,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
                 await client.users.create(_ADMIN_USER, password=access["password"], roles=[ROLE_ADMIN])
                 token_ids_by_user[_ADMIN_USER] = set()
             token = previous.token if previous is not None else ""
-            has_valid_token = any(hash_token(token) in tokens for tokens in token_ids_by_user.values())
+            has_valid_token = any(hash_token(token).startswith(tuple(ids)) for ids in token_ids_by_user.values())
             if not has_valid_token and _ADMIN_USER not in token_ids_by_user:
                 access["login"] = f"quiesce login NAME --context {name}"
             elif not has_valid_token:

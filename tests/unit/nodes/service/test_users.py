@@ -16,15 +16,20 @@ from quiesce.errors import LogInFailed, SessionExpired, TooManyLogIns
 from quiesce.v1.access_pb2 import (
     ROLE_BACKUP,
     ROLE_READER,
+    CreateTokenRequest,
+    ListUsersRequest,
     LogInRequest,
+    RevokeTokensRequest,
     SetPasswordRequest,
+    UpdateUserRequest,
     User,
+    WhoAmIRequest,
 )
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import ALL_RIGHTS, CALLER, Caller
+from quiesce_core.server.access import ALL_RIGHTS, CALLER, Caller, hash_token
 from tests.unit.nodes.state.entries import Replica, command
 
 
@@ -103,6 +108,30 @@ async def test_old_password_is_rejected_if_changed_during_verification(
             await call(request, context)
         held = replica.state.store.state.accounts["ada"]
         assert (held.password_hash, len(held.user.tokens)) == (f"new {number}", 0)
+
+
+async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.apply_ok(change("ada", 0))
+    leader: Any = FakeLeader(replica)
+    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    first, second = [await service.CreateToken(CreateTokenRequest(user="ada"), context) for _ in range(2)]
+    answers = [
+        first,
+        await service.List(ListUsersRequest(), context),
+        await service.WhoAmI(WhoAmIRequest(), context),
+        await service.Update(UpdateUserRequest(name="ada", fields={"paths": ["locked"]}), context),
+    ]
+    for answer in answers:
+        assert first.info.id in str(answer)
+        assert hash_token(first.token) not in str(answer)
+    stored_ids = [info.id for info in replica.state.store.state.accounts["ada"].user.tokens]
+    assert stored_ids == [hash_token(first.token), hash_token(second.token)]
+    # Version 0.2.0 has answered with the whole hash.
+    for token_id in (first.info.id, hash_token(second.token)):
+        await service.RevokeTokens(RevokeTokensRequest(user="ada", id=token_id), context)
+    assert not replica.state.store.state.accounts["ada"].user.tokens
 
 
 async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:

@@ -223,6 +223,31 @@ def test_only_a_bucket_with_object_lock_can_have_locks(s3: S3Server, tmp_path: P
         build_as_of_address(str(tmp_path), a_moment())
 
 
+def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
+    s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    prefix, client, kit = os.urandom(8).hex(), s3.client(), str(tmp_path / "lost" / "recovery-kit.toml")
+    address, new_address = (s3.address(name, bucket=LOCKED_BUCKET) for name in (prefix, f"new-{prefix}"))
+    assert run(["init", "c1", "--host=db1", "--repository", address, "--lock-days=30", "--directory=lost"]) == 0
+    monkeypatch.setenv("QUIESCE_KEY_FILE", kit)
+    back_up(build_sample_store(pages=1), open_repository(address), "s1")
+    before = a_moment()
+    for stored in client.list_objects_v2(Bucket=LOCKED_BUCKET, Prefix=f"{prefix}/")["Contents"]:
+        client.delete_object(Bucket=LOCKED_BUCKET, Key=stored["Key"])
+    assert run(["snapshots", "list", "--repository", address]) != 0
+    assert "--as-of" in capsys.readouterr().err
+    assert run(["init", "--from-kit", kit]) != 0
+    assert "hidden until their locks end" in capsys.readouterr().err
+    # The steps of docs/guide/disaster.md.
+    init = ["init", "--from-kit", kit, "--repository", new_address]
+    assert run(init) != 0
+    assert run(["repository", "copy", build_as_of_address(address, before), new_address]) == 0
+    assert run(init) == 0
+    assert "quiesce restore s1" in capsys.readouterr().out
+
+
 def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)
     assert run(["repository", "init", address, "--lock-days", "30"]) == 0

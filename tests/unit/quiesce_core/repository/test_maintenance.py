@@ -144,6 +144,15 @@ async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Reposi
         _ = [message async for message in contents.scan_packed("nope")]
 
 
+def test_progress_of_a_check_ends_at_its_total(tmp_path: Path) -> None:
+    repository = open_repository(tmp_path, create=True)
+    take_snapshot(build_sample_store(pages=1), repository, "s1")
+    steps = []
+    # A pack is read as a whole, and this one is more than the part that is asked for.
+    report = check_repository(repository, 0.05, 1, lambda done, total: steps.append((done, total)))
+    assert steps == [(report.read_bytes, report.read_bytes)]
+
+
 def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, other = str(tmp_path / "one"), str(tmp_path / "other")
     take_snapshot(build_sample_store(pages=1), open_repository(one, create=True), "s1")

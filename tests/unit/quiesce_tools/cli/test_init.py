@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import parse_coordinator_config
 from nodes.config import KEYS, NodeConfig, parse_node_config
 from nodes.restore_mode import needs_restore
 from quiesce.contexts import read_contexts
-from quiesce.errors import InvalidConfiguration, RepositoryLocked, RepositoryMissing
+from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryLocked, RepositoryMissing
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.key_files import read_kit
+from quiesce_core.repository.key_files import KeyFile, read_key_file, read_kit
+from quiesce_core.repository.kit_file import format_kit
+from quiesce_core.server.certificates import create_authority
+from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_tools.cli.main import run
 from quiesce_tools.host_directories import parse_hosts
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
 
 INIT = ["init", "shop", "--host", "db1", "--repository", "./first", "--repositories", "offsite=./second"]
+KIT = Path("kit.toml")
+RECOVER = ["init", "--from-kit", str(KIT)]
 
 
 @pytest.fixture(autouse=True)
@@ -32,6 +41,24 @@ def operator_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def read_node_config(directory: str) -> NodeConfig:
     return parse_node_config(read_toml(Path(directory) / "node.toml", KEYS))
+
+
+def read_errors(capsys: pytest.CaptureFixture[str]) -> str:
+    return " ".join(capsys.readouterr().err.split())
+
+
+def lose_site(authority_fingerprints: Sequence[str] = (), delay_ms: int = 1) -> None:
+    """Leave only KIT and the repositories. The second one has a snapshot from `delay_ms` after the kit."""
+    if not Path("shop").exists():
+        assert run(INIT) == 0
+    kit = read_kit(Path("shop/recovery-kit.toml").rename(KIT))
+    shutil.rmtree("shop")
+    repository = open_repository("./second", key=KeyFile.from_kit(kit))
+    manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s1", cluster_id="shop", publish=False)
+    position = replace(manifest.log_position, time_ms=kit.written_ms + delay_ms)
+    repository.publish_manifest(
+        replace(manifest, log_position=position, authority_fingerprints=list(authority_fingerprints))
+    )
 
 
 def test_host_directories_work_at_any_path_and_lack_the_recovery_secrets(tmp_path: Path) -> None:
@@ -64,12 +91,38 @@ def test_init_keeps_the_context_of_another_cluster() -> None:
     assert not Path("third").exists()
 
 
+def test_unfinished_or_renaming_init_keeps_the_context_of_another_cluster() -> None:
+    Path("file").touch()
+    other_cluster = ["init", "other", "--host", "db9", "--repository"]
+    assert run([*other_cluster, "./file"]) != 0
+    assert run([*other_cluster, "./third", "--directory", "elsewhere"]) == 0
+    lose_site()
+    contexts = read_contexts()
+    assert run([*other_cluster, "./fourth"]) != 0
+    assert run([*RECOVER, "other", "--directory", "renamed"]) != 0
+    assert read_contexts() == contexts
+
+
+def test_repository_in_the_new_directory_is_refused() -> None:
+    assert run(["init", "shop", "--host", "db1", "--repository", "./shop/backups"]) != 0
+    assert not Path("shop").exists()
+
+
 def test_failed_init_can_be_repeated() -> None:
     Path("second").write_text("not a directory")
     assert run(INIT) != 0
     Path("second").unlink()
     assert run(INIT) == 0
     assert open_repository("./first", key=Path("shop/db1/repository.key").read_text().strip()).encrypted
+
+
+def test_init_can_be_repeated_after_a_half_written_host_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "write_text", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        assert run(INIT) == FileUnusable.exit_code
+    assert Path("shop/db1").is_dir()
+    assert run(INIT) == 0
+    assert sorted(path.name for path in Path("shop").iterdir()) == ["certs", "db1", "recovery-kit.toml"]
 
 
 def test_init_overwrites_neither_directory_nor_repository(capsys: pytest.CaptureFixture[str]) -> None:
@@ -87,11 +140,54 @@ def test_recovery_needs_a_snapshot_and_creates_no_unnamed_repository(capsys: pyt
     assert run(INIT) == 0
     shutil.rmtree("first")
     assert run(["init", "--from-kit", "shop/recovery-kit.toml", "--directory", "again"]) != 0
-    assert "--repository ADDRESS" in " ".join(capsys.readouterr().err.split())
+    assert "--repository ADDRESS" in read_errors(capsys)
     assert not Path("first").exists()
 
 
-@pytest.mark.parametrize("hosts", [["a", "a"], ["a:7101", "a:7102"], ["../a"], ["certs"], ["::1"], list("abcdefgh")])
+def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site()
+    shutil.rmtree("first")
+    assert run([*RECOVER, "--repository", "./second"]) != 0
+    assert "is repository offsite of the kit" in read_errors(capsys)
+    assert run(RECOVER) == 0
+    assert f"delete {Path('shop').absolute()}, and run this command again with `--repository " in read_errors(capsys)
+    shutil.rmtree("shop")
+    assert run([*RECOVER, "--repository", "./first"]) == 0
+    assert "Warning" not in read_errors(capsys)
+    assert open_repository("./first", key=read_key_file(Path("shop/db1/repository.key"))).encrypted
+
+
+def test_recovery_creates_no_plain_repository() -> None:
+    lose_site()
+    kit = read_kit(KIT)
+    plain = replace(kit.repositories[0], encrypted=False, cluster_key="", recovery_key="", master_keys=())
+    KIT.write_text(format_kit(replace(kit, repositories=(plain, kit.repositories[1]))))
+    shutil.rmtree("first")
+    assert run([*RECOVER, "--repository", "./first"]) != 0
+    assert not Path("first/format.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("trusted", "snapshot_delay_ms", "keeps_authority"),
+    [(["shop"], 1, True), (["shop", "new"], 1, True), ([], 1, True), (["new"], -1, True), (["new"], 1, False)],
+)
+def test_old_kit_does_not_revive_a_replaced_authority(
+    trusted: list[str], snapshot_delay_ms: int, keeps_authority: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(INIT) == 0
+    create_authority(Path("new/certs"))
+    old_certificate = Path("shop/certs/ca.crt").read_bytes()
+    fingerprints = [compute_authority_fingerprints(Path(name, "certs/ca.crt").read_bytes())[0] for name in trusted]
+    lose_site(authority_fingerprints=fingerprints, delay_ms=snapshot_delay_ms)
+    assert run(RECOVER) == 0
+    assert (Path("shop/db1/ca.crt").read_bytes() == old_certificate) is keeps_authority
+    assert ("all clients need" not in read_errors(capsys)) is keeps_authority
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    [["a", "A"], ["a:7101", "a:7102"], ["../a"], ["certs"], ["::1"], ["0.0.0.0"], ["a:1"], list("abcdefgh")],  # noqa: S104
+)
 def test_invalid_hosts_are_refused(hosts: list[str]) -> None:
     with pytest.raises(InvalidConfiguration, match="--host"):
         parse_hosts(hosts)

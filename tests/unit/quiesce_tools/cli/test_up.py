@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from quiesce.errors import (
     NodeRemoved,
 )
 from quiesce_core.daemon.child_process import ChildCommand
+from quiesce_tools.cli.commands import up
 from quiesce_tools.cli.commands.up import build_daemon_commands, check_addresses_free
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
@@ -239,6 +241,20 @@ def test_options_that_contradict_existing_cluster_are_refused(
     write_layout(tmp_path, layout)
     assert run(["up", "--data", str(tmp_path), "--nodes", "5"]) == InvalidConfiguration.exit_code
     assert "--nodes 5 contradicts the cluster in this directory, which has 2" in capsys.readouterr().err
+
+
+def test_existing_cluster_gets_another_repository_and_keeps_it(
+    tmp_path: Path, layout: ClusterLayout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_cluster = AsyncMock()
+    monkeypatch.setattr(up, "_run_cluster", run_cluster)
+    for name in ("check_addresses_free", "allow_plain_text"):
+        monkeypatch.setattr(up, name, Mock())
+    monkeypatch.setattr(os, "umask", Mock())
+    write_layout(tmp_path, layout)
+    for options in (["--repository", "s3://backups/shop"], []):
+        assert run(["up", "--data", str(tmp_path), "--insecure", *options]) == 0
+        assert "s3://backups/shop" in str(run_cluster.call_args.args[3][COORDINATOR])
 
 
 # --- the processes
