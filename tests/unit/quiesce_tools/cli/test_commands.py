@@ -234,6 +234,11 @@ def test_latest_requires_cluster_id_in_shared_repository(
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["id"] == "first"
     assert run(["snapshots", "pin", "latest", shared, f"--cluster-id={'b' * 32}", "--reason=x"]) == 0
     assert "Snapshot second pinned" in capsys.readouterr().out
+    export = ["export", "world", str(tmp_path / "world.json.gz"), "--snapshot=latest", shared]
+    copy = ["repository", "copy", shared.partition("=")[2], str(tmp_path / "copy"), "--snapshot=latest"]
+    for words in (export, copy):
+        assert run(words) == SeveralClusters.exit_code
+        assert run([*words, "--cluster-id=aaaa"]) == 0
 
 
 def test_a_password_needs_a_terminal_or_a_file() -> None:
