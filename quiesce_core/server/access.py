@@ -113,6 +113,8 @@ _SUBJECT_FIELDS = (
     "dry_run",
 )
 _TOKEN_CACHE_SIZE = 1_000
+# A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
+_TOKEN_CACHE_TTL_S = 10.0
 # The rights of the callers of open streams are checked again after this time.
 _REAUTHORIZE_INTERVAL_S = 5.0
 # The event of the lines in the audit log. Only callers with rights can cause them.
@@ -239,7 +241,7 @@ class Authorizer:
         self.authenticate_user: Callable[[str], Awaitable[Caller]] | None = None
         # The error for users until then.
         self.not_ready_error: QuiesceError = NoLeader()
-        # Signed tokens that were verified, with their expiry in Unix seconds.
+        # Signed tokens that were verified, with the time of their next verification in Unix seconds.
         self._token_cache: dict[str, tuple[Caller, float]] = {}
         self.streams: set[UserStream] = set()
 
@@ -284,7 +286,10 @@ class Authorizer:
             if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
                 self._token_cache.clear()
             # The same certificate opens the internal port, through which everything can be changed.
-            self._token_cache[token] = cached = Caller(name, ALL_RIGHTS), expires_s
+            self._token_cache[token] = cached = (
+                Caller(name, ALL_RIGHTS),
+                min(expires_s, time.time() + _TOKEN_CACHE_TTL_S),
+            )
         return cached[0]
 
 

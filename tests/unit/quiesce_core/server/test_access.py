@@ -115,6 +115,19 @@ def test_signed_token_authenticates_daemon(certificates: Path) -> None:
     assert time.time() < expires_s < time.time() + 3_600
 
 
+def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory, trusted = certificates / "node-2", [certificates / "ca.crt"]
+    token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", 3_600)
+    authorizer = Authorizer(lambda: trusted[-1].read_bytes())
+    assert authorizer._authenticate_daemon(token).name == "node-2"
+    create_authority(certificates / "new")
+    trusted.append(certificates / "new" / "ca.crt")
+    later_s = time.time() + 11
+    monkeypatch.setattr(time, "time", lambda: later_s)
+    with pytest.raises(NotAuthenticated):
+        authorizer._authenticate_daemon(token)
+
+
 def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
     directory, authority = certificates / "node-2", (certificates / "ca.crt").read_bytes()
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
