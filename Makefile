@@ -67,6 +67,11 @@ guides: tools ## Do what each guide says, and install the wheels, as a new user 
 long: tools ## Run the tests that take too long for `make test`
 	@$(BIN)/python -m pytest tests/unit tests/scenarios -m long -n 2 --dist loadgroup
 
+.PHONY: kubernetes
+kubernetes: tools ## Install and upgrade the Helm chart on a real kube-apiserver and kube-scheduler, without a kubelet
+	@$(BIN)/python scripts/install_tools.py kubernetes
+	@$(BIN)/python -m pytest tests/control_plane
+
 .PHONY: exhaustive
 exhaustive: tools ## Run the unit tests with all their cases, where `make test` runs a sample
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/unit -n 2 --dist loadgroup

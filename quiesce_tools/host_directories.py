@@ -17,7 +17,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY
 
 CERTIFICATES_DIRECTORY = "certs"
 CERTIFICATE_DAYS = 365
-_KEY_FILE = "repository.key"
+KEY_FILE = "repository.key"
 _DATA_DIRECTORY = "/var/lib/quiesce/node"
 _NODE_PORT = 7101
 # One coordinator works, and the other one takes over if it fails.
@@ -76,7 +76,7 @@ class ClusterPlan:
 
     Args:
         name: the name of the cluster.
-        hosts: all hosts.
+        hosts: all hosts. Empty: the cluster runs on Kubernetes.
         repositories: the addresses by name, with the default repository.
         keys: the keys of the repositories. Empty: all repositories are plain.
         await_restore: the nodes get their data from a snapshot.
@@ -119,7 +119,7 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
         )
         daemon_names.append(f"coordinator-{host.node_id}")
     if plan.keys:
-        files[_KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
+        files[KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
     for name, text in files.items():
         (host_directory / name).write_text(text)
     for name in daemon_names:
@@ -172,7 +172,7 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
 def _format_daemon_settings(plan: ClusterPlan, daemon_name: str, address: str) -> list[str]:
     settings = {"listen": _choose_listen_address(address), "advertise": address}
     settings["certificates"] = f"{CERTIFICATES_DIRECTORY}/{daemon_name}"
-    settings |= {"key_file": _KEY_FILE} if plan.keys else {}
+    settings |= {"key_file": KEY_FILE} if plan.keys else {}
     return _format_toml_pairs({**settings, "log_format": "json"})
 
 

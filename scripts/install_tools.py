@@ -40,6 +40,10 @@ PACKAGES_BY_GROUP = {
         Package("haproxy", DEBIAN, ("haproxy",)),
         Package("prometheus", DEBIAN, ("promtool",)),
     ],
+    "kubernetes": [
+        Package("kubernetes-server", "1.34.3", ("kube-apiserver", "kube-scheduler", "kube-controller-manager")),
+        Package("etcd", "3.4.16", ("etcd",)),
+    ],
     "lint": [
         Package("actionlint", "1.7.12", ("actionlint",)),
         Package("biome", "2.4.10", ("biome",)),

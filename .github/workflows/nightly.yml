@@ -19,6 +19,7 @@ jobs:
       matrix:
         target:
           - long
+          - kubernetes
           - exhaustive
           - coverage
           - mutants

@@ -1,13 +1,11 @@
-# Quiesce on Kubernetes: see docs/guide/kubernetes.md. First edit settings.env.
+# Quiesce on Kubernetes without Helm: see docs/guide/kubernetes.md. First edit settings.env.
 #   kubectl apply -k deploy/kubernetes
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-# The addresses in settings.env and nodes.yaml contain this name.
+# The addresses in the manifests contain this name.
 namespace: quiesce
 resources:
-- nodes.yaml
-- coordinators.yaml
-- network.yaml
+- ../helm/quiesce/manifests
 # If you use cert-manager:
 # - certificate.yaml
 # If you use the Prometheus operator:
@@ -16,8 +14,9 @@ images:
 - name: quiesce
   newName: quiesce
   newTag: latest
+replicas:
+- {name: quiesce, count: 3}
 configMapGenerator:
 - name: quiesce-settings
+  behavior: merge
   envs: [settings.env]
-- name: quiesce-start
-  files: [start_node.py]

@@ -32,7 +32,8 @@ class Daemon:
 
     `through` is a command that becomes the one that follows it: `nsenter`, which puts it into a namespace.
     Without `environment`, the process has the environment that this process has at its start. `directory` is where it
-    runs; with the `python` of another build, it has the code in this directory.
+    runs; with the `python` of another build, it has the code in this directory. `program` is a command that runs
+    instead of `quiesce`, such as a start script.
     """
 
     # Set by the scenario tests: their daemons start in a fraction of the time.
@@ -47,13 +48,15 @@ class Daemon:
         directory: Path = ROOT,
         environment: Mapping[str, str] | None = None,
         python: str = sys.executable,
+        program: Sequence[str] = (),
     ) -> None:
         self.arguments = list(arguments)
         self.log = log
         self._directory = directory
         self._environment = environment
-        self._python = python
+        self._program = list(program or (python, "-c", _QUIESCE))
         self._through = list(through)
+        self._is_plain = not through and not program and python == sys.executable
         self._process: subprocess.Popen[bytes] | Forked | None = None
 
     @property
@@ -75,12 +78,11 @@ class Daemon:
         self.log.parent.mkdir(parents=True, exist_ok=True)
         environment = os.environ if self._environment is None else self._environment
         with self.log.open("ab") as log:
-            is_plain = not self._through and self._python == sys.executable
-            if self.launcher and is_plain and self.launcher.can_start(environment):
+            if self.launcher and self._is_plain and self.launcher.can_start(environment):
                 self._process = self.launcher.start(self.arguments, environment, log, log, directory=self._directory)
                 return
             self._process = subprocess.Popen(
-                [*self._through, self._python, "-c", _QUIESCE, *self.arguments],
+                [*self._through, *self._program, *self.arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -185,10 +185,10 @@ class Production:
 
 
 @contextmanager
-def open_empty_site(directory: Path) -> Iterator[Production]:
+def open_empty_site(directory: Path, site_class: type[Production] = Production) -> Iterator[Production]:
     """Run the S3 servers during the block. At its end, all daemons are killed."""
     with running_s3(directory / "s3") as s3, running_s3(directory / "offsite", _OFFSITE_CREDENTIALS) as offsite_s3:
-        site = Production(directory, s3, offsite_s3)
+        site = site_class(directory, s3, offsite_s3)
         try:
             yield site
         finally:

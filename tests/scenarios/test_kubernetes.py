@@ -16,7 +16,7 @@ import pytest
 from quiesce import Backups, Client
 from quiesce.errors import MembershipChangeRefused, NodeRemoved
 from quiesce.v1.backup_pb2 import JOB_STATE_SUCCEEDED
-from tests.kubernetes import FOLDER, container, process
+from tests.kubernetes import COORDINATORS, MANIFESTS, NODE_SET, get_container, render_chart, resolve_process
 from tests.scenarios.backup import SLOW
 from tests.scenarios.cluster import free_ports
 from tests.scenarios.daemon import Daemon, until
@@ -36,12 +36,14 @@ class Pods:
         self.metrics = dict(zip([self.coordinator, *nodes], ports[6:], strict=True))
         self.nodes = dict(enumerate(nodes, 1))
         self.running: dict[str, Daemon] = {}
+        self.objects = render_chart("--set", "keySecret=")
 
-    def start(self, kind: str, name: str, address: str) -> Daemon:
-        command, environment = process(kind, {"metadata.name": name, "status.podIP": "127.0.0.1"})
+    def start(self, owner: tuple[str, str], name: str, address: str) -> Daemon:
+        fields = {"metadata.name": name, "status.podIP": "127.0.0.1"}
+        command, environment = resolve_process(self.objects, get_container(self.objects, owner), fields)
         here = {
             **{f"quiesce-{node - 1}.quiesce-nodes.quiesce.svc:7101": own for node, own in self.nodes.items()},
-            "/etc/quiesce/": f"{FOLDER}/",
+            "/etc/quiesce/": f"{MANIFESTS}/",
             "/etc/quiesce-certs": os.environ["QUIESCE_CERTIFICATES"],
             "0.0.0.0:7101": address,
             "0.0.0.0:7100": address,
@@ -68,18 +70,18 @@ class Pods:
         return daemon
 
     def start_node(self, node: int) -> Daemon:
-        return self.start("StatefulSet", f"quiesce-{node - 1}", self.nodes[node])
+        return self.start(NODE_SET, f"quiesce-{node - 1}", self.nodes[node])
 
     def client(self) -> Client:
         return Client(",".join(self.nodes[node] for node in FIRST), timeout_s=30)
 
     def wait_until_ready(self, *nodes: int) -> None:
         for node in nodes:
-            until(partial(self.ready, "StatefulSet", self.nodes[node]), 30, f"node {node} is ready")
+            until(partial(self.ready, NODE_SET, self.nodes[node]), 30, f"node {node} is ready")
 
-    def ready(self, kind: str, address: str) -> bool:
+    def ready(self, owner: tuple[str, str], address: str) -> bool:
         """Ask as the readiness probe of the manifest does."""
-        path = container(kind)["readinessProbe"]["httpGet"]["path"]
+        path = get_container(self.objects, owner)["readinessProbe"]["httpGet"]["path"]
         with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{self.metrics[address]}{path}", timeout=5):
             return True
         return False
@@ -104,9 +106,9 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
     try:
         for node in FIRST:
             made.start_node(node)
-        made.start("Deployment", "quiesce-coordinator", made.coordinator)
+        made.start(COORDINATORS, "quiesce-coordinator", made.coordinator)
         made.wait_until_ready(*FIRST)
-        until(lambda: made.ready("Deployment", made.coordinator), 30, "the coordinator is ready")
+        until(lambda: made.ready(COORDINATORS, made.coordinator), 30, "the coordinator is ready")
         with made.client() as client:
             make_database(client, 1_000)
         yield made

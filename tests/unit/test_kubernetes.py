@@ -1,198 +1,262 @@
-"""The manifests in deploy/kubernetes are valid, and the daemons understand every command and variable in them."""
+"""The chart and the manifests are valid, and the daemons understand every command and variable in them."""
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import runpy
 import shlex
-import subprocess
+import shutil
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from unittest import mock
 
 import click
 import kubernetes_validate
 import pytest
-from ruamel.yaml import YAML
+import yaml
 
 import quiesce
 from coordinator.config import parse_coordinator_config
 from nodes.config import parse_node_config
 from nodes.data_directory import IDENTITY_FILE
 from quiesce.errors import NoAnswer
-from quiesce.v1.node_pb2 import Member, MemberList
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
 from quiesce_tools.cli.commands.coordinator import start_coordinator
 from quiesce_tools.cli.commands.node import start_node
+from quiesce_tools.cli.commands.restore import restore_snapshot
+from quiesce_tools.cli.commands.web import run_web_server
 from quiesce_tools.cli.main import cli
-from tests.kubernetes import FOLDER, NODES, container, process, settings
-from tests.paths import program
+from tests.kubernetes import (
+    CHART,
+    COORDINATORS,
+    MANIFESTS,
+    NODE_SET,
+    NODES,
+    RESTORE_JOB,
+    WEB_SERVER,
+    get_container,
+    get_pod_spec,
+    render_chart,
+    render_overlay,
+    resolve_process,
+)
 from tests.unit.test_deploy import known_variables, parsed
 
-FACTS = {"metadata.name": "quiesce-2", "status.podIP": "10.0.0.9"}
-# `quiesce` commands in the pods read these.
-OF_COMMANDS = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES"}
+# `quiesce` commands in the pods read these, and so do the daemons.
+COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
+OTHER_VALUES = {
+    "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
+    "resources.limits.memory": "9Gi", "clusterId": "2026", "repository": "s3://near/bank",
+    "repositories.offsite": "s3://far/bank?profile=far", "keySecret": "bank-key", "repositorySecret": "bank-variables",
+    "profileSecret": "bank-profiles", "serviceAccount.name": "bank-account",
+    "serviceAccount.annotations.role": "bank-role", "settings.QUIESCE_COORDINATOR_LEASE": "77s",
+    "bootstrap.recovery.snapshot": "bank-snapshot", "bootstrap.recovery.repository": "offsite",
+    "bootstrap.recovery.clusterId": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
+    "web.names[0]": "bank.example",
+}  # fmt: skip
+OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
+WAITING_STATUS, SERVING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE), NodeStatus()
+NO_ANSWER = NoAnswer(addresses="all", seconds="2", detail="none")
+
+# Do not change the results.
+render_cached_chart = functools.cache(render_chart)
 
 
-def render_manifests(*command: str | Path) -> dict[tuple[str, str], Any]:
-    """Return the objects that a command prints, by kind and name."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    assert done.returncode == 0, done.stderr
-    # kustomize adds a digest to the names of these objects.
-    text = re.sub(r"(quiesce-(?:settings|start))-[a-z0-9]{10}\b", r"\1", done.stdout)
-    return {(one["kind"], one["metadata"]["name"]): one for one in YAML(typ="safe").load_all(text)}
+def process(owner: tuple[str, str], *options: str, pod: str = "quiesce-2") -> tuple[list[str], dict[str, str]]:
+    objects = render_cached_chart(*options)
+    return resolve_process(objects, get_container(objects, owner), {"metadata.name": pod, "status.podIP": "10.0.0.9"})
 
 
-def kustomized() -> dict[tuple[str, str], Any]:
-    """Return the objects that `kubectl apply -k` creates."""
-    return render_manifests(program("kubectl", "conda-forge's package kubernetes-client"), "kustomize", FOLDER)
+def test_objects_follow_the_schemas_of_kubernetes() -> None:
+    for manifest in render_cached_chart(*OTHER_OPTIONS).values():
+        kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
-def chart(*options: str) -> dict[tuple[str, str], Any]:
-    """Return the objects of the Helm chart."""
-    helm = program("helm", "conda-forge's package kubernetes-helm")
-    return render_manifests(helm, "template", "quiesce", FOLDER.parent / "helm" / "quiesce", *options)
+def test_copy_of_the_chart_makes_the_same_objects_as_kustomize(tmp_path: Path) -> None:
+    objects = render_chart(chart=shutil.copytree(CHART, tmp_path / "chart", symlinks=True))
+    # Only Helm needs these, for upgrades.
+    del objects[NODE_SET]["metadata"]["annotations"]
+    for owner in (NODE_SET, COORDINATORS):
+        del objects[owner]["spec"]["template"]["metadata"]["annotations"]
+    assert objects == render_overlay()
 
 
-def test_kustomize_creates_all_objects_that_pods_reference() -> None:
-    made = kustomized()
-    specs = [one["spec"]["template"]["spec"] for one in made.values() if "template" in one.get("spec", {})]
-    referred = [
-        source["configMapRef"] for s in specs for source in s["containers"][0]["envFrom"] if "configMapRef" in source
-    ]
-    referred += [volume["configMap"] for spec in specs for volume in spec["volumes"] if "configMap" in volume]
-    wanted = {("ConfigMap", one["name"]) for one in referred if "name" in one}
-    assert len(wanted) == 2
-    assert wanted <= made.keys()
-
-
-def test_the_objects_follow_the_schemas_of_kubernetes() -> None:
-    for one in kustomized().values():
-        kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
-
-
-def test_the_helm_chart_makes_the_same_objects_as_kustomize() -> None:
-    made = chart("--namespace", "quiesce")
-    for one in made.values():
-        if "template" in one.get("spec", {}):
-            # Helm needs it to restart the pods after a change. kustomize changes the names instead.
-            del one["spec"]["template"]["metadata"]["annotations"]
-    assert made == kustomized()
-
-
-def test_each_value_of_the_helm_chart_has_an_effect() -> None:
-    values = {
-        "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
-        "resources.limits.memory": "9Gi", "clusterId": "bank", "repository": "s3://b/bank", "repositorySecret": "key",
-    }  # fmt: skip
-    known = YAML(typ="safe").load(FOLDER.parent / "helm" / "quiesce" / "values.yaml")
-    assert {name.partition(".")[0] for name in values} == known.keys()
-    text = str(chart("--namespace", "else", "--set", ",".join(f"{name}={value}" for name, value in values.items())))
-    for value in values.values():
+def test_each_value_of_the_chart_has_an_effect() -> None:
+    assert {name.partition(".")[0] for name in OTHER_VALUES} == yaml.safe_load(
+        (CHART / "values.yaml").read_text()
+    ).keys()
+    text = str(render_chart(*OTHER_OPTIONS, namespace="else"))
+    for value in OTHER_VALUES.values():
         assert value in text
     assert ".else.svc" in text
-    assert ".quiesce.svc" not in text
+    for default in (".quiesce.svc", "'quiesce-key'", "'quiesce-profiles'", "'quiesce-s3'", "'image': 'quiesce"):
+        assert default not in text
+    assert "'serviceAccountName': 'quiesce'" not in text
 
 
-def started(monkeypatch: pytest.MonkeyPatch, directory: Path, members: MemberList | None, pod: str) -> list[str]:
-    """Return the command that the start script becomes in a pod; `members` is what the cluster answers."""
+@pytest.mark.parametrize(
+    "value",
+    ["replicas=1", "replicas=12", "replica=3", "bootstrap.recovery.snapshots=x", "bootstrap.recovery.repository=x"],
+)
+def test_chart_refuses_invalid_value(value: str) -> None:
+    with pytest.raises(ValueError, match=value.partition("=")[0].rpartition(".")[2]):
+        render_chart("--set", value)
 
-    class Cluster:
-        def __init__(self, *_: object, **__: object) -> None:
-            self.admin = self
 
-        def __enter__(self) -> Cluster:
-            return self
+def test_only_an_installation_with_recovery_has_the_job() -> None:
+    assert RESTORE_JOB in render_cached_chart(*OTHER_OPTIONS)
+    assert RESTORE_JOB not in render_cached_chart()
+    upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--set", "serviceAccount.create=false")
+    assert not {"Job", "ServiceAccount"} & {kind for kind, _ in upgraded}
 
-        def __exit__(self, *_: object) -> None:
-            pass
 
-        def members(self) -> MemberList:
-            if members is None:
-                raise NoAnswer(addresses="all", seconds="2", detail="none")
-            return members
+def test_nodes_need_different_machines() -> None:
+    template = render_cached_chart()[NODE_SET]["spec"]["template"]
+    assert template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] == [
+        {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": template["metadata"]["labels"]}}
+    ]
 
-        def add_node(self, node_id: int, address: str) -> MemberList:
-            assert members is not None
-            assert node_id == 0
-            return MemberList(members=[*members.members, Member(node_id=9, address=address)])
 
-    command, environment = process("StatefulSet", {**FACTS, "metadata.name": pod})
-    found: list[list[str]] = []
-    monkeypatch.chdir(directory)
-    monkeypatch.setattr(quiesce, "Client", Cluster)
-    monkeypatch.setattr(os, "execvp", lambda _, words: found.append(words))
-    for name, value in environment.items():
-        monkeypatch.setenv(name, value)
+@pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])
+def test_daemons_mount_the_files_that_their_variables_name(owner: tuple[str, str]) -> None:
+    mounts = {Path(mount["mountPath"]) for mount in get_container(render_cached_chart(), owner)["volumeMounts"]}
+    _, variables = process(owner)
+    for name in ("QUIESCE_KEY_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"):
+        assert Path(variables[name]).parent in mounts
+
+
+def test_web_server_gets_no_secret_of_the_daemons() -> None:
+    objects = render_cached_chart(*OTHER_OPTIONS)
+    secrets = [volume["secret"] for volume in get_pod_spec(objects, WEB_SERVER)["volumes"] if "secret" in volume]
+    assert [(secret["secretName"], secret.get("items")) for secret in secrets] == [
+        ("quiesce-certificate", [{"key": "ca.crt", "path": "ca.crt"}]),
+        ("bank-https", None),
+    ]
+    command, variables = process(WEB_SERVER, "--set", "web.enabled=true")
+    assert variables.keys() == {"QUIESCE_CA", "QUIESCE_CLUSTER", "QUIESCE_COORDINATOR"}
+    # Without HTTPS, no other pod can connect.
+    assert parsed(run_web_server, command[2:], variables)["listen"] == "127.0.0.1:2480"
+
+
+@pytest.fixture
+def admin(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[mock.Mock]:
+    """What the cluster answers to the scripts of the pods. The working directory is an empty volume."""
+    client = mock.MagicMock()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(quiesce, "Client", client)
     # The directory of the certificates only exists in a pod.
     monkeypatch.setattr("quiesce_core.server.daemon_certificate.get_daemon_credentials", dict)
-    assert command == ["python3", "/etc/quiesce/start_node.py"]
-    runpy.run_path(str(FOLDER / "start_node.py"))
-    return found[0]
+    with mock.patch.dict(os.environ):
+        yield client.return_value.__enter__.return_value.admin
 
 
-def cluster(*, leader: int) -> MemberList:
-    """Return members at the addresses of the first two pods."""
-    members = [Member(node_id=node, address=NODES[node]) for node in (1, 2)]
-    return MemberList(members=members, leader_id=leader)
+def run_script(command: list[str], variables: Mapping[str, str]) -> list[str]:
+    """Run the script of a container. Return the command that it becomes, if any."""
+    assert (command[0], Path(command[1]).parent) == ("python3", Path("/etc/quiesce"))
+    os.environ.update(variables)
+    with mock.patch("os.execvp") as execvp, mock.patch("sys.argv", command[1:]), mock.patch("time.sleep"):
+        runpy.run_path(str(MANIFESTS / Path(command[1]).name))
+    return execvp.call_args.args[1] if execvp.called else []
 
 
-@pytest.mark.parametrize("members", [None, cluster(leader=0)])
-def test_initial_pods_bootstrap_cluster(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, members: MemberList | None
-) -> None:
-    words = started(monkeypatch, tmp_path, members, "quiesce-2")
+@pytest.mark.parametrize("answer", [NO_ANSWER, MemberList(leader_id=0)])
+def test_initial_pods_bootstrap_cluster(admin: mock.Mock, tmp_path: Path, answer: object) -> None:
+    admin.members.side_effect = [answer]
+    words = run_script(*process(NODE_SET))
     assert words[:2] == ["quiesce", "node"]
-    _, variables = process("StatefulSet", FACTS)
-    config = parse_node_config(parsed(start_node, words[2:], variables))
+    config = parse_node_config(parsed(start_node, words[2:], {}))
     assert (config.node_id, config.members, config.cluster_name) == (3, NODES, "shop")
-    assert config.data == tmp_path / "node-3"
+    assert (config.data, config.repository, config.await_restore) == (tmp_path / "node-3", "s3://backups/shop", False)
 
 
-def test_a_pod_keeps_the_node_of_its_volume(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_pods_of_a_recovery_wait_for_the_restore(admin: mock.Mock) -> None:
+    admin.members.side_effect = NO_ANSWER
+    config = parse_node_config(parsed(start_node, run_script(*process(NODE_SET, *OTHER_OPTIONS))[2:], {}))
+    assert (config.cluster_name, config.await_restore) == ("2026", True)
+
+
+def test_a_pod_keeps_the_node_of_its_volume(admin: mock.Mock, tmp_path: Path) -> None:
     (tmp_path / "node-7").mkdir()
     (tmp_path / "node-7" / IDENTITY_FILE).touch()
-    words = started(monkeypatch, tmp_path, None, "quiesce-2")
-    assert words == ["quiesce", "node", "--node-id", "7", "--data", "node-7"]
+    assert run_script(*process(NODE_SET)) == ["quiesce", "node", "--node-id", "7", "--data", "node-7"]
 
 
 @pytest.mark.parametrize("pod", ["quiesce-2", "quiesce-3"])
-def test_an_empty_volume_gets_a_new_id_from_the_cluster(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, pod: str
-) -> None:
-    words = started(monkeypatch, tmp_path, cluster(leader=1), pod)
-    assert words[2:6] == ["--node-id", "9", "--join", ",".join(NODES.values())]
+def test_an_empty_volume_gets_a_new_id_from_the_cluster(admin: mock.Mock, pod: str) -> None:
+    command, variables = process(NODE_SET, *OTHER_OPTIONS, pod=pod)
+    address = variables["QUIESCE_NODE_ADVERTISE"]
+    admin.members.return_value = MemberList(leader_id=1)
+    admin.add_node.return_value = MemberList(members=[Member(node_id=1), Member(node_id=9, address=address)])
+    config = parse_node_config(parsed(start_node, run_script(command, variables)[2:], {}))
+    assert (config.node_id, config.join, config.await_restore) == (9, tuple(NODES.values()), False)
+    admin.add_node.assert_called_once_with(0, address)
 
 
-def test_pod_waits_for_cluster_that_it_cannot_bootstrap(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_pod_waits_for_cluster_that_it_cannot_bootstrap(admin: mock.Mock) -> None:
+    admin.members.side_effect = NO_ANSWER
     with pytest.raises(SystemExit, match="no cluster"):
-        started(monkeypatch, tmp_path, None, "quiesce-3")
+        run_script(*process(NODE_SET, pod="quiesce-3"))
+
+
+def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
+    admin.status.side_effect = [WAITING_STATUS, NO_ANSWER, *[WAITING_STATUS] * 3]
+    words = run_script(*process(RESTORE_JOB, *OTHER_OPTIONS))
+    assert words[:2] == ["quiesce", "restore"]
+    values = parsed(restore_snapshot, words[2:], {})
+    assert (values["snapshot_id"], values["repository"], values["cluster_id"]) == (
+        "bank-snapshot",
+        "offsite",
+        "old-bank",
+    )
+
+
+def test_job_succeeds_without_restore_only_in_a_restored_cluster(admin: mock.Mock) -> None:
+    job = process(RESTORE_JOB, *OTHER_OPTIONS)
+    admin.status.return_value, admin.members.return_value = SERVING_STATUS, MemberList()
+    with pytest.raises(SystemExit, match="never restored"):
+        run_script(*job)
+    admin.members.return_value.ancestors.add(cluster_id="old")
+    assert run_script(*job) == []
+    admin.status.side_effect = [SERVING_STATUS, SERVING_STATUS, WAITING_STATUS]
+    with pytest.raises(SystemExit, match="Without data: quiesce-2"):
+        run_script(*job)
+
+
+def test_new_coordinator_waits_only_for_older_nodes(admin: mock.Mock) -> None:
+    old, current, newer = (NodeStatus(version=version) for version in ("0.2.0", quiesce.__version__, "0.100.0"))
+    admin.status.side_effect = [old, current, current, NO_ANSWER, current, newer]
+    objects = render_cached_chart()
+    (container,) = get_pod_spec(objects, COORDINATORS)["initContainers"]
+    run_script(*resolve_process(objects, container, {}))
+    assert admin.status.call_count == 6
 
 
 def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
-    command, variables = process("Deployment", FACTS)
+    command, variables = process(COORDINATORS, *OTHER_OPTIONS)
     monkeypatch.setenv("QUIESCE_CERTIFICATES", variables["QUIESCE_CERTIFICATES"])
     assert command[:2] == ["quiesce", "coordinator"]
     config = parse_coordinator_config(parsed(start_coordinator, command[2:], variables))
     assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
-    assert config.repositories == {"default": "s3://backups/shop"}
+    assert config.repositories == {"default": "s3://near/bank", "offsite": "s3://far/bank"}
 
 
-def test_every_variable_is_one_that_a_daemon_reads() -> None:
-    known = OF_COMMANDS | known_variables(start_node) | known_variables(start_coordinator)
-    assert set(settings()) <= known
-    for kind, command, own in (("StatefulSet", start_node, "POD"), ("Deployment", start_coordinator, "POD_ADDRESS")):
-        assert {one["name"] for one in container(kind)["env"]} <= known_variables(command) | {own}
+@pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])
+def test_every_variable_is_one_that_a_daemon_reads(owner: tuple[str, str]) -> None:
+    names = {name for name in process(owner, *OTHER_OPTIONS)[1] if name.startswith("QUIESCE")}
+    assert names <= COMMON_VARIABLES | known_variables(start_node) | known_variables(start_coordinator)
 
 
-@pytest.mark.parametrize(("kind", "command"), [("StatefulSet", start_node), ("Deployment", start_coordinator)])
-def test_ports_and_probes_lead_to_the_daemon(kind: str, command: click.Command) -> None:
-    one: dict[str, Any] = container(kind)
-    _, variables = process(kind, FACTS)
-    ports = {port["name"]: port["containerPort"] for port in one["ports"]}
+@pytest.mark.parametrize(("owner", "command"), [(NODE_SET, start_node), (COORDINATORS, start_coordinator)])
+def test_ports_and_probes_lead_to_the_daemon(owner: tuple[str, str], command: click.Command) -> None:
+    container = get_container(render_cached_chart(), owner)
+    _, variables = process(owner)
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     prefix = command.context_settings["auto_envvar_prefix"]
     assert variables[f"{prefix}_LISTEN"] == f"0.0.0.0:{ports['clients']}"
     assert variables[f"{prefix}_METRICS"] == f"0.0.0.0:{ports['metrics']}"
-    probes = [one[name]["httpGet"] for name in ("livenessProbe", "readinessProbe")]
+    probes = [container[name]["httpGet"] for name in ("livenessProbe", "readinessProbe")]
     assert {probe["port"] for probe in probes} == {"metrics"}
 
 

@@ -55,6 +55,7 @@ from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, write_release_files
 from quiesce_tools.host_directories import (
     CERTIFICATE_DAYS,
     CERTIFICATES_DIRECTORY,
@@ -99,6 +100,7 @@ class PreparedRepositories:
 @click.command("init")
 @click.argument("name", default="")
 @click.option("--host", "host_texts", multiple=True, metavar="HOST[:PORT]", help="Host of a node. Repeatable.")
+@click.option("--kubernetes", is_flag=True, help="Instead of hosts: write Secrets and Helm values.")
 @click.option("--repository", type=REPOSITORY, metavar="ADDRESS", help="Place for the encrypted repository.")
 @click.option("--repositories", default="", metavar="LIST", help="Repositories for copies: NAME=ADDRESS,…")
 @click.option(
@@ -117,6 +119,7 @@ def init_cluster(
     output: Output,
     name: str,
     host_texts: tuple[str, ...],
+    kubernetes: bool,
     repository: str | None,
     repositories: str,
     lock_days: int | None,
@@ -137,20 +140,27 @@ def init_cluster(
     kit = None if kit_path is None else read_kit(kit_path)
     # The kit whose cluster continues here.
     own_kit = None if staging else kit
-    if staging and (kit is None or name in ("", kit.cluster_name)):
-        raise click.UsageError("--staging needs --from-kit, and a NAME that differs from the one in the kit.")
+    conflicts = {
+        "--staging needs --from-kit, and a NAME that differs from the one in the kit.": (
+            staging and (kit is None or name in ("", kit.cluster_name))
+        ),
+        "--kubernetes and --host exclude each other.": kubernetes and host_texts,
+        "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
+    }
+    if messages := [message for message, applies in conflicts.items() if applies]:
+        raise click.UsageError(" ".join(messages))
     if own_kit is not None:
-        name, host_texts = name or own_kit.cluster_name, host_texts or own_kit.hosts
-        if lock_days:
-            raise click.UsageError("The repositories of a kit keep their locks. Omit --lock-days.")
-    required = {"NAME": name, "--host": host_texts, "--repository": repository or own_kit}
+        name, host_texts = name or own_kit.cluster_name, () if kubernetes else host_texts or own_kit.hosts
+    required = {"NAME": name, "--host or --kubernetes": host_texts or kubernetes, "--repository": repository or own_kit}
     if missing := [option for option, value in required.items() if not value]:
         raise click.UsageError(f"Missing: {', '.join(missing)}.")
     name, hosts = parse_cluster_id("NAME", name), parse_hosts(host_texts)
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
+    if kubernetes:
+        check_buckets({entry.name: entry.address for entry in (own_kit.repositories if own_kit else ())} | addresses)
     directory, contexts = directory or Path(name).absolute(), read_contexts()
-    if name in contexts.contexts and (own_kit is None or name != own_kit.cluster_name):
+    if hosts and name in contexts.contexts and (own_kit is None or name != own_kit.cluster_name):
         _check_context_replaceable(name, contexts.contexts[name], directory)
     _check_addresses(addresses, directory, own_kit)
 
@@ -177,30 +187,23 @@ def init_cluster(
             authority=read_authority(authority),
             repositories=tuple(prepared.kit_entries),
         )
-        for host in hosts:
-            write_host_directory(directory, plan, host)
+        _write_cluster_files(directory, plan, prepared, kit)
         # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
-        contexts.contexts[name] = ClusterContext(
-            plan.node_addresses,
-            plan.coordinator_addresses,
-            ca=str(authority / AUTHORITY),
-            token=_sign_admin_token(authority),
-        )
-        contexts.current = name
-        write_contexts(contexts)
+        if hosts:
+            _write_admin_context(authority, plan)
         (directory / _UNFINISHED_MARKER).unlink()
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
 
-    next_command = _format_restore_command(prepared) if kit else _format_policy_command(plan)
+    next_command = _format_next_command(plan, prepared)
     result_json = {
         "cluster_name": name,
         "directory": str(directory),
         "hosts": {host.node_address: str(directory / host.directory_name) for host in hosts},
         "repositories": prepared.addresses,
         "kit": str(directory / DEFAULT_KIT_FILE),
-        "context": name,
+        "context": name if hosts else None,
         "warnings": prepared.warnings,
         "next_command": next_command,
     }
@@ -410,6 +413,30 @@ def _check_restorable(prepared: PreparedRepositories) -> None:
         raise InvalidRequest(detail=f"no snapshot can be read from the repositories of the kit. {reasons.rstrip('.')}")
 
 
+def _write_cluster_files(
+    directory: Path, plan: ClusterPlan, prepared: PreparedRepositories, kit: RecoveryKit | None
+) -> None:
+    """Write the directory of each host. Without hosts, write the files for the Helm chart."""
+    for host in plan.hosts:
+        write_host_directory(directory, plan, host)
+    if not plan.hosts:
+        source_repository, source_cluster = (prepared.find_newest_snapshot()[0], kit.cluster_name) if kit else ("", "")
+        write_release_files(directory, plan, source_repository, source_cluster)
+
+
+def _write_admin_context(authority: Path, plan: ClusterPlan) -> None:
+    """Write a context for the first administrator, and make it the current one."""
+    contexts = read_contexts()
+    contexts.contexts[plan.name] = ClusterContext(
+        plan.node_addresses,
+        plan.coordinator_addresses,
+        ca=str(authority / AUTHORITY),
+        token=_sign_admin_token(authority),
+    )
+    contexts.current = plan.name
+    write_contexts(contexts)
+
+
 def _sign_admin_token(authority: Path) -> str:
     """Return a token with all rights. It needs no user, so it also works while the cluster waits for a restore."""
     # The key is not kept: it would also open the internal ports.
@@ -417,6 +444,15 @@ def _sign_admin_token(authority: Path) -> str:
         directory = Path(temp_name)
         issue_certificate(authority, _FIRST_ADMIN, directory, days=CERTIFICATE_DAYS)
         return sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
+
+
+def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
+    """Return the command that follows the start of the daemons."""
+    if plan.hosts:
+        return _format_restore_command(prepared) if plan.await_restore else _format_policy_command(plan)
+    if plan.await_restore:
+        return "kubectl logs --follow job/quiesce-restore"
+    return f"kubectl exec deployment/quiesce-coordinator -- {_format_policy_command(plan)}"
 
 
 def _format_restore_command(prepared: PreparedRepositories) -> str:
@@ -431,16 +467,34 @@ def _format_policy_command(plan: ClusterPlan) -> str:
 
 
 def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str], next_command: str) -> str:
+    lines = [*report, f"Cluster {plan.name} is prepared in {directory}."]
+    if plan.hosts:
+        lines.append(f"Context `{plan.name}` is the current one now. Its token has all rights.")
+    lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}"]
+    if plan.hosts:
+        lines += _format_host_steps(plan)
+        restore_step = "3. Restore the data:"
+    else:
+        lines += _format_helm_steps(directory)
+        restore_step = "3. Follow the restore:"
+    lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
+    return "\n".join(lines)
+
+
+def _format_host_steps(plan: ClusterPlan) -> list[str]:
     lines = [
-        *report,
-        f"Cluster {plan.name} is prepared in {directory}.",
-        f"Context `{plan.name}` is the current one now. Its token has all rights.",
-        "",
-        f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}",
-        "2. Copy the content of each directory to /etc/quiesce on its host, for the user `quiesce`. Start the daemons:",
+        "2. Copy the content of each directory to /etc/quiesce on its host, for the user `quiesce`. Start the daemons:"
     ]
     for host in plan.hosts:
         units = "quiesce-node quiesce-coordinator" if host.coordinator_address else "quiesce-node"
         lines.append(f"     {host.directory_name}/  systemctl enable --now {units}")
-    lines += ["3. Restore the data:" if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
-    return "\n".join(lines)
+    return lines
+
+
+def _format_helm_steps(directory: Path) -> list[str]:
+    secrets_path, values_path = (shlex.quote(str(directory / name)) for name in (SECRETS_FILE, VALUES_FILE))
+    return [
+        "2. Give the namespace the credentials of the buckets (docs/guide/kubernetes.md). Install, with your IMAGE:",
+        f"     kubectl apply --server-side -f {secrets_path}",
+        f"     helm install quiesce deploy/helm/quiesce -f {values_path} --set image=IMAGE",
+    ]

@@ -24,6 +24,7 @@ from quiesce_tools.cli.formatting import format_snapshot_protection, show_restor
 from quiesce_tools.cli.options import (
     DIRECTORY,
     FIRST_PORT,
+    LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     TIMEOUT_S,
     add_as_of_option,
@@ -280,7 +281,8 @@ def _restore_into_waiting_nodes(
 ) -> None:
     from quiesce.client import Snapshots
 
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
+    # For `latest`, a new coordinator first reads every manifest in the bucket.
+    with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
             details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
         except (DeadlineExceeded, Unavailable):

@@ -1,38 +1,45 @@
 {{- /*
-The manifests of deploy/kubernetes, with the values of this release. So there is only one place for each object.
+The objects in manifests/, with the values of this release. So Helm and kustomize have one place for each object.
 */ -}}
-{{- $settings := dict }}
-{{- range .Files.Lines "manifests/settings.env" }}
-{{- with regexFind "^\\w+=.*" . }}
-{{- $pair := splitn "=" 2 . }}
-{{- $_ := set $settings $pair._0 ($pair._1 | replace ".quiesce.svc" (printf ".%s.svc" $.Release.Namespace)) }}
+{{- $scripts := dict }}
+{{- range $path, $content := .Files.Glob "manifests/*.py" }}
+{{- $_ := set $scripts (base $path) (toString $content) }}
 {{- end }}
-{{- end }}
-{{- $_ := set $settings "QUIESCE_NODE_CLUSTER_ID" .Values.clusterId }}
-{{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORY" .Values.repository }}
-{{- $configuration := dict "quiesce-settings" $settings
-    "quiesce-start" (dict "start_node.py" (.Files.Get "manifests/start_node.py")) }}
+{{- $configuration := dict "quiesce-settings" (include "quiesce.settings" . | fromYaml) "quiesce-start" $scripts }}
 {{- range $name, $data := $configuration }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  namespace: {{ $.Release.Namespace }}
 data:
   {{- toYaml $data | nindent 2 }}
+metadata:
+  name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
 {{- end }}
+
+{{- $secrets := dict "quiesce-key" .Values.keySecret "quiesce-profiles" .Values.profileSecret }}
 {{- range (.Files.Get "manifests/kustomization.yaml" | fromYaml).resources }}
 {{- $text := $.Files.Get (printf "manifests/%s" .) | replace ".quiesce.svc" (printf ".%s.svc" $.Release.Namespace) }}
-{{- range regexSplit "(?m)^---$" ($text | replace "quiesce-s3" $.Values.repositorySecret) -1 }}
+{{- range regexSplit "(?m)^---$" ($text | replace "quiesce-s3" (quote $.Values.repositorySecret)) -1 }}
 {{- $object := fromYaml . }}
 {{- $_ := set $object.metadata "namespace" $.Release.Namespace }}
-{{- with $object.spec.template }}
-{{- $_ := set (index .spec.containers 0) "image" $.Values.image }}
+
+{{- with ($object.spec).template }}
 {{- /* Restart the pods after a change. */}}
 {{- $_ := set .metadata "annotations" (dict "checksum/settings" (toJson $configuration | sha256sum)) }}
+{{- $_ := set .spec "serviceAccountName" $.Values.serviceAccount.name }}
+{{- range concat .spec.containers (.spec.initContainers | default list) }}
+{{- $_ := set . "image" $.Values.image }}
 {{- end }}
+{{- range .spec.volumes }}
+{{- with .secret }}
+{{- $_ := set . "secretName" (get $secrets .secretName | default .secretName) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if eq $object.kind "StatefulSet" }}
+{{- $_ := set $object.metadata "annotations" (dict "quiesce/storage" $.Values.storage) }}
 {{- $_ := set $object.spec "replicas" $.Values.replicas }}
 {{- $_ := set (index $object.spec.template.spec.containers 0) "resources" $.Values.resources }}
 {{- with (index $object.spec.volumeClaimTemplates 0).spec }}
@@ -42,7 +49,17 @@ data:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{- if eq $object.kind "ServiceAccount" }}
+{{- $_ := set $object.metadata "name" $.Values.serviceAccount.name }}
+{{- with $.Values.serviceAccount.annotations }}
+{{- $_ := set $object.metadata "annotations" . }}
+{{- end }}
+{{- end }}
+
+{{- if or (ne $object.kind "ServiceAccount") $.Values.serviceAccount.create }}
 ---
 {{ toYaml $object }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -305,8 +305,13 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     ],
 )
 def test_restore_command_refuses_invalid_usage(
-    repository: Repository, tmp_path: Path, arguments: list[str], error: type[Exception]
+    monkeypatch: pytest.MonkeyPatch,
+    repository: Repository,
+    tmp_path: Path,
+    arguments: list[str],
+    error: type[Exception],
 ) -> None:
+    monkeypatch.setattr("quiesce_tools.cli.commands.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises(error) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
@@ -415,6 +420,6 @@ def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("quiesce_tools.cli.commands.restore.TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_tools.cli.commands.restore.LONG_TIMEOUT_S", 0.2)
     assert run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2"]) == Unavailable.exit_code
     assert "QUIESCE_CERTIFICATES" in capsys.readouterr().err

@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import yaml
 from msgspec.structs import replace
 
 from coordinator.config import KEYS as COORDINATOR_KEYS
@@ -142,6 +143,27 @@ def test_recovery_needs_a_snapshot_and_creates_no_unnamed_repository(capsys: pyt
     assert run(["init", "--from-kit", "shop/recovery-kit.toml", "--directory", "again"]) != 0
     assert "--repository ADDRESS" in read_errors(capsys)
     assert not Path("first").exists()
+
+
+def test_kubernetes_needs_buckets_and_no_hosts(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([*INIT, "--kubernetes"]) == 2
+    assert "exclude each other" in capsys.readouterr().err
+    assert run(["init", "shop", "--kubernetes", "--repository", "./first"]) == 2
+    assert "bucket" in capsys.readouterr().err
+    assert not Path("first").exists()
+
+
+def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Directories stand for buckets here. tests/scenarios/test_helm_site_loss.py has real ones.
+    monkeypatch.setattr("quiesce_tools.cli.commands.init.check_buckets", lambda _: None)
+    assert run(["init", "shop", "--kubernetes", *INIT[4:]]) == 0
+    assert not read_contexts().contexts
+    kit, secrets = read_kit(Path("shop/recovery-kit.toml")), Path("shop/secrets.yaml")
+    assert not secrets.stat().st_mode & 0o077
+    certificate_files, key_files = (secret["stringData"] for secret in yaml.safe_load_all(secrets.read_text()))
+    assert certificate_files.keys() == {"ca.crt", "tls.crt", "tls.key"}
+    assert key_files == {"repository.key": f"{kit.repositories[0].cluster_key}\n"}
+    assert yaml.safe_load(Path("shop/values.yaml").read_text()).keys() == {"clusterId", "repository", "repositories"}
 
 
 def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,6 +10,7 @@ spec:
   template:
     metadata: {labels: {app: quiesce-node}}
     spec:
+      serviceAccountName: quiesce
       automountServiceAccountToken: false
       # Otherwise Kubernetes adds variables such as QUIESCE_COORDINATOR_PORT, which look like settings of Quiesce.
       enableServiceLinks: false
@@ -23,11 +24,12 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       # One node on each machine, so that a lost machine is one lost node.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector: {matchLabels: {app: quiesce-node}}
       topologySpreadConstraints:
-      - maxSkew: 1
-        topologyKey: kubernetes.io/hostname
-        whenUnsatisfiable: DoNotSchedule
-        labelSelector: {matchLabels: {app: quiesce-node}}
       - maxSkew: 1
         topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway
@@ -51,10 +53,10 @@ spec:
         - {name: clients, containerPort: 7101}
         - {name: nodes, containerPort: 17101}
         - {name: metrics, containerPort: 9101}
-        # A new node may wait for the others.
+        # /livez also answers while a node waits for the others, and during a restore.
         startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 720}
         livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-        # Fails while the node is drained for a backup.
+        # Fails while the node has no data, or is drained for a backup.
         readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}
         terminationMessagePolicy: FallbackToLogsOnError
         resources:
@@ -68,9 +70,14 @@ spec:
         - {name: data, mountPath: /var/lib/quiesce}
         - {name: certificate, mountPath: /etc/quiesce-certs, readOnly: true}
         - {name: start, mountPath: /etc/quiesce, readOnly: true}
+        - {name: key, mountPath: /etc/quiesce-key, readOnly: true}
+        - {name: profiles, mountPath: /etc/quiesce-profiles, readOnly: true}
         - {name: temporary, mountPath: /tmp}
       volumes:
       - {name: certificate, secret: {secretName: quiesce-certificate, defaultMode: 0440}}
+      # A node with data serves without these Secrets. Only its backups fail.
+      - {name: key, secret: {secretName: quiesce-key, defaultMode: 0440, optional: true}}
+      - {name: profiles, secret: {secretName: quiesce-profiles, defaultMode: 0440, optional: true}}
       - {name: start, configMap: {name: quiesce-start}}
       - {name: temporary, emptyDir: {sizeLimit: 1Gi}}
   volumeClaimTemplates:

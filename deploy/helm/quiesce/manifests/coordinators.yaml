@@ -4,10 +4,13 @@ metadata: {name: quiesce-coordinator}
 spec:
   # One leads. If it fails, the other one continues its work. Their state is stored in the cluster.
   replicas: 2
+  # New pods wait for the upgrade of all nodes, which may take longer than the default of ten minutes.
+  progressDeadlineSeconds: 3600
   selector: {matchLabels: {app: quiesce-coordinator}}
   template:
     metadata: {labels: {app: quiesce-coordinator}}
     spec:
+      serviceAccountName: quiesce
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -21,6 +24,23 @@ spec:
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
         labelSelector: {matchLabels: {app: quiesce-coordinator}}
+      # In an upgrade, the old coordinators continue until all nodes have the new version.
+      initContainers:
+      - name: wait-for-upgrade
+        image: quiesce
+        command: [python3, /etc/quiesce/wait_for_upgrade.py]
+        envFrom:
+        - configMapRef: {name: quiesce-settings}
+        resources:
+          requests: {cpu: 100m, memory: 128Mi}
+          limits: {memory: 512Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+        volumeMounts:
+        - {name: certificate, mountPath: /etc/quiesce-certs, readOnly: true}
+        - {name: start, mountPath: /etc/quiesce, readOnly: true}
       containers:
       - name: coordinator
         image: quiesce
@@ -48,9 +68,14 @@ spec:
           capabilities: {drop: [ALL]}
         volumeMounts:
         - {name: certificate, mountPath: /etc/quiesce-certs, readOnly: true}
+        - {name: key, mountPath: /etc/quiesce-key, readOnly: true}
+        - {name: profiles, mountPath: /etc/quiesce-profiles, readOnly: true}
         - {name: temporary, mountPath: /tmp}
       volumes:
       - {name: certificate, secret: {secretName: quiesce-certificate, defaultMode: 0440}}
+      - {name: key, secret: {secretName: quiesce-key, defaultMode: 0440, optional: true}}
+      - {name: profiles, secret: {secretName: quiesce-profiles, defaultMode: 0440, optional: true}}
+      - {name: start, configMap: {name: quiesce-start}}
       # A restore drill restores a whole snapshot here.
       - {name: temporary, emptyDir: {sizeLimit: 50Gi}}
 ---

@@ -1,0 +1,13 @@
+# The objects of every installation. The Helm chart around this directory reads them, and so does deploy/kubernetes.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+- account.yaml
+- nodes.yaml
+- coordinators.yaml
+- network.yaml
+configMapGenerator:
+- name: quiesce-settings
+  envs: [settings.env]
+- name: quiesce-start
+  files: [start_node.py, wait_for_upgrade.py, restore.py]

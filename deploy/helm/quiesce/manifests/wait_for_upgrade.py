@@ -1,0 +1,34 @@
+"""Delays a coordinator while a node runs an older version, because nodes are upgraded first.
+
+A node that does not answer is ignored: the coordinator must also start without a cluster, for a restore. Kubernetes
+upgrades the first pods last, so it is enough to ask them.
+"""
+
+import os
+import re
+import time
+
+from quiesce import Client, QuiesceError, __version__
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+ADDRESSES = os.environ["QUIESCE_CLUSTER"].split(",")
+POLL_INTERVAL_S = 5
+
+
+def parse_version(text: str) -> list[int]:
+    """Return the first three numbers of a version."""
+    return [int(number) for number in re.findall(r"\d+", text)[:3]]
+
+
+def is_outdated(client: Client, address: str) -> bool:
+    """Return whether a node answers, and has an older version than this pod."""
+    try:
+        return parse_version(client.admin.status(address, timeout_s=2).version) < parse_version(__version__)
+    except QuiesceError:
+        return False
+
+
+with Client(ADDRESSES, **get_daemon_credentials()) as client:
+    while outdated_addresses := [address for address in ADDRESSES if is_outdated(client, address)]:
+        print(f"Waiting for version {__version__} on {', '.join(outdated_addresses)}.", flush=True)
+        time.sleep(POLL_INTERVAL_S)

@@ -1,0 +1,56 @@
+{{- /* A value as text. Helm reads the numbers in a file as floats, and would print a large one with an exponent. */}}
+{{- define "quiesce.text" }}
+{{- if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
+{{- end }}
+
+{{- /* The data of the ConfigMap quiesce-settings. */}}
+{{- define "quiesce.settings" }}
+{{- $settings := dict }}
+{{- range .Files.Lines "manifests/settings.env" }}
+{{- with regexFind "^\\w+=.*" . }}
+{{- $pair := splitn "=" 2 . }}
+{{- $_ := set $settings $pair._0 ($pair._1 | replace ".quiesce.svc" (printf ".%s.svc" $.Release.Namespace)) }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := .Values.settings }}
+{{- $_ := set $settings $name (include "quiesce.text" $value) }}
+{{- end }}
+{{- $_ := set $settings "QUIESCE_NODE_CLUSTER_ID" (include "quiesce.text" .Values.clusterId) }}
+{{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORY" .Values.repository }}
+{{- /* A node without data looks there for snapshots, before it forms an empty cluster. */}}
+{{- $_ := set $settings "QUIESCE_NODE_REPOSITORY" .Values.repository }}
+{{- $repositories := list }}
+{{- range $name, $address := .Values.repositories }}
+{{- $repositories = append $repositories (printf "%s=%s" $name $address) }}
+{{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORIES" (join "," $repositories) }}
+{{- end }}
+{{- if not .Values.keySecret }}
+{{- $_ := unset $settings "QUIESCE_KEY_FILE" }}
+{{- end }}
+{{- if .Values.bootstrap.recovery.snapshot }}
+{{- $_ := set $settings "QUIESCE_NODE_AWAIT_RESTORE" "true" }}
+{{- end }}
+{{- toYaml $settings }}
+{{- end }}
+
+{{- /* The part of a pod's spec that is the same for the restore and for the web server: no privileges. */}}
+{{- define "quiesce.unprivilegedPod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- /* The same for their containers. */}}
+{{- define "quiesce.unprivilegedContainer" -}}
+image: {{ quote .Values.image }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}

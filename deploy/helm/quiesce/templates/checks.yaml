@@ -1,0 +1,38 @@
+{{- /*
+Refuses what the schema cannot, before any object is changed. Otherwise an upgrade would fail halfway.
+*/ -}}
+{{- with .Values.bootstrap.recovery }}
+{{- if not (or (eq .repository "default") (hasKey $.Values.repositories .repository)) }}
+{{- fail (printf "bootstrap.recovery.repository: `%s` is neither `default` nor a name in `repositories`." .repository) }}
+{{- end }}
+{{- end }}
+
+{{- if .Release.IsUpgrade }}
+{{- with (lookup "v1" "ConfigMap" .Release.Namespace "quiesce-settings").data }}
+{{- if ne .QUIESCE_NODE_CLUSTER_ID (include "quiesce.text" $.Values.clusterId) }}
+{{- fail (printf "clusterId: the cluster has the name `%s`, which cannot change. Keep this value, or install a new release." .QUIESCE_NODE_CLUSTER_ID) }}
+{{- end }}
+{{- if and $.Values.bootstrap.recovery.snapshot (not .QUIESCE_NODE_AWAIT_RESTORE) }}
+{{- fail "bootstrap.recovery: only `helm install` restores. Remove the value. If the pods wait for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore latest" }}
+{{- end }}
+{{- end }}
+
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "quiesce" }}
+{{- $claim := (index .spec.volumeClaimTemplates 0).spec }}
+{{- /* The API server returns 1024Gi as 1Ti. So the comparison uses the value as it was given. */}}
+{{- $storage := dig "metadata" "annotations" "quiesce/storage" $claim.resources.requests.storage . }}
+{{- if or (ne $storage $.Values.storage) (ne ($claim.storageClassName | default "") $.Values.storageClass) }}
+{{- fail (printf "storage, storageClass: the StatefulSet has `%s` and `%s`, and Kubernetes cannot change them. Resize the volume claims, run `kubectl delete statefulset quiesce --cascade=orphan`, and upgrade again. The pods keep running." $storage ($claim.storageClassName | default "")) }}
+{{- end }}
+{{- end }}
+
+{{- with lookup "batch/v1" "Job" .Release.Namespace "quiesce-restore" }}
+{{- $finished := false }}
+{{- range (.status).conditions }}
+{{- $finished = or $finished (and (eq .status "True") (has .type (list "Complete" "Failed"))) }}
+{{- end }}
+{{- if not $finished }}
+{{- fail "The restore has not finished, and an upgrade would interrupt it. Wait for it, or run: kubectl delete job quiesce-restore" }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,38 @@
+{{- /*
+Only the installation has this Job, and the first upgrade deletes it. So no upgrade restores an old snapshot.
+It is no hook: with --wait, Helm would first wait for the nodes, and the nodes wait for this Job.
+*/ -}}
+{{- $recovery := .Values.bootstrap.recovery }}
+{{- if and $recovery.snapshot .Release.IsInstall }}
+apiVersion: batch/v1
+kind: Job
+metadata: {name: quiesce-restore, namespace: {{ quote .Release.Namespace }}}
+spec:
+  backoffLimit: 10
+  template:
+    metadata: {labels: {app: quiesce-restore}}
+    spec:
+      {{- include "quiesce.unprivilegedPod" . | nindent 6 }}
+      # Each attempt keeps its log.
+      restartPolicy: Never
+      containers:
+      - name: restore
+        {{- include "quiesce.unprivilegedContainer" . | nindent 8 }}
+        command:
+        - python3
+        - /etc/quiesce/restore.py
+        - {{ quote $recovery.snapshot }}
+        - --cluster-id={{ include "quiesce.text" ($recovery.clusterId | default .Values.clusterId) }}
+        - --repository={{ $recovery.repository }}
+        envFrom:
+        - configMapRef: {name: quiesce-settings}
+        resources:
+          requests: {cpu: 100m, memory: 128Mi}
+          limits: {memory: 1Gi}
+        volumeMounts:
+        - {name: certificate, mountPath: /etc/quiesce-certs, readOnly: true}
+        - {name: start, mountPath: /etc/quiesce, readOnly: true}
+      volumes:
+      - {name: certificate, secret: {secretName: quiesce-certificate, defaultMode: 0440}}
+      - {name: start, configMap: {name: quiesce-start}}
+{{- end }}

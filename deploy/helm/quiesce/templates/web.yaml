@@ -1,0 +1,65 @@
+{{- $web := .Values.web }}
+{{- if $web.enabled }}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: quiesce-web, namespace: {{ quote .Release.Namespace }}}
+spec:
+  # The sessions of users are in the memory of one process.
+  replicas: 1
+  selector: {matchLabels: {app: quiesce-web}}
+  template:
+    metadata: {labels: {app: quiesce-web}}
+    spec:
+      {{- include "quiesce.unprivilegedPod" . | nindent 6 }}
+      containers:
+      - name: web
+        {{- include "quiesce.unprivilegedContainer" . | nindent 8 }}
+        command:
+        - quiesce
+        - web
+        {{- if $web.tlsSecret }}
+        - --listen=0.0.0.0:2480
+        - --certificate=/etc/quiesce-web/tls.crt
+        - --key=/etc/quiesce-web/tls.key
+        - --name=quiesce-web
+        - --name=quiesce-web.{{ .Release.Namespace }}
+        - --name=quiesce-web.{{ .Release.Namespace }}.svc
+        - --name=quiesce-web.{{ .Release.Namespace }}.svc.cluster.local
+        {{- end }}
+        {{- range $web.names }}
+        - --name={{ . }}
+        {{- end }}
+        # This process acts with the rights of its users. It gets no key and no credentials of the daemons.
+        env:
+        - {name: QUIESCE_CA, value: /etc/quiesce-ca/ca.crt}
+        - {name: QUIESCE_CLUSTER, valueFrom: {configMapKeyRef: {name: quiesce-settings, key: QUIESCE_CLUSTER}}}
+        - {name: QUIESCE_COORDINATOR, valueFrom: {configMapKeyRef: {name: quiesce-settings, key: QUIESCE_COORDINATOR}}}
+        ports:
+        - {name: web, containerPort: 2480}
+        {{- if $web.tlsSecret }}
+        readinessProbe: {httpGet: {path: /, port: web, scheme: HTTPS}, periodSeconds: 5, timeoutSeconds: 5}
+        {{- end }}
+        resources:
+          requests: {cpu: 100m, memory: 256Mi}
+          limits: {memory: 2Gi}
+        volumeMounts:
+        - {name: authority, mountPath: /etc/quiesce-ca, readOnly: true}
+        - {name: temporary, mountPath: /tmp}
+        {{- if $web.tlsSecret }}
+        - {name: https, mountPath: /etc/quiesce-web, readOnly: true}
+        {{- end }}
+      volumes:
+      - {name: authority, secret: {secretName: quiesce-certificate, items: [{key: ca.crt, path: ca.crt}]}}
+      - {name: temporary, emptyDir: {sizeLimit: 10Gi}}
+      {{- if $web.tlsSecret }}
+      - {name: https, secret: {secretName: {{ quote $web.tlsSecret }}, defaultMode: 0440}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: quiesce-web, namespace: {{ quote .Release.Namespace }}}
+spec:
+  selector: {app: quiesce-web}
+  ports:
+  - {name: https, port: 2480}
+      {{- end }}
+{{- end }}
