@@ -28,6 +28,7 @@ TIMEOUT_S = 5.0
 # The time for the question whether the cluster of a context still is the same.
 _CLUSTER_ID_TIMEOUT_S = 2.0
 # For imports, exports and the console: the cluster may elect a new leader meanwhile. That must not end them.
+# Also for calls in which the coordinator opens repositories, which may be far away.
 LONG_TIMEOUT_S = 30.0
 
 

@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -86,9 +87,12 @@ class Web:
     def open(self, path: str, body: str | None = None) -> HTTPResponse:
         headers = {"Authorization": f"Basic {base64.b64encode(f'ada:{PASSWORD}'.encode()).decode()}"}
         url = f"http://127.0.0.1:{self.http_port}/{path}"
-        response: HTTPResponse = urllib.request.urlopen(
-            urllib.request.Request(url, body.encode() if body else None, headers), timeout=300
-        )
+        try:
+            response: HTTPResponse = urllib.request.urlopen(
+                urllib.request.Request(url, body.encode() if body else None, headers), timeout=300
+            )
+        except urllib.error.HTTPError as error:
+            raise AssertionError(f"{url}: {error.code} {error.read().decode()}") from None
         return response
 
     def fetch(self, path: str, body: str | None = None) -> Any:

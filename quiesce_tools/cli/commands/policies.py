@@ -36,6 +36,7 @@ from quiesce_tools.cli.options import (
     DURATION,
     LATENCY_BUDGET,
     LEASE_HELP,
+    LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     SIZE,
     TIMEOUT_S,
@@ -243,7 +244,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     check_retention_rules(spec.retention)
     spec.name = name
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
+    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.create(spec)
     _print_policy_warnings(output, policy)
     output.print_result(
@@ -286,7 +287,7 @@ def update_policy(
         paths += [path] if flag else []
     if not paths:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
+    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.update(name, spec, paths)
     _print_policy_warnings(output, policy)
     if policy.paused:
@@ -388,7 +389,7 @@ def resume_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies resume nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
+    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.resume(name)
     output.print_result(
         policy_to_json(policy),
