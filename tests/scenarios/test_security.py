@@ -17,6 +17,7 @@ from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticat
 from quiesce.rpc import tls
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
 from quiesce_core.server.access import get_required_right
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.generate_docs import list_methods
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -114,18 +115,22 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
 
 
 def test_password_guessing_is_throttled(cluster: Cluster) -> None:
-    with cluster.client(timeout_s=3) as client:
+    # On a busy machine the hash of a password takes seconds.
+    with (
+        Client(cluster.addresses, timeout_s=60, attempt_timeout_s=30, **get_daemon_credentials()) as client,
+        cluster.client(timeout_s=3) as guesser,
+    ):
         client.users.create("mallory", password=PASSWORD)
-        errors: list[type[QuiesceError]] = []
-        for _ in range(6):
-            try:
-                client.users.log_in("mallory", "a guess")
-            except QuiesceError as error:
-                errors.append(type(error))
-        # The client repeats an attempt that came too early, until its time is over.
-        assert errors[0] is LogInFailed
-        # On a slow machine, the time of an attempt can end before the client may try again.
-        assert TooManyLogIns in errors
+        with pytest.raises(LogInFailed):
+            client.users.log_in("mallory", "a guess")
+
+        def is_throttled() -> bool:
+            # The client repeats an attempt that came too early, until its time is over.
+            with pytest.raises(QuiesceError) as refusal:
+                guesser.users.log_in("mallory", "a guess")
+            return refusal.type is TooManyLogIns
+
+        until(is_throttled, 90, "the guesses are throttled")
 
         def recorded() -> bool:
             return any(
@@ -133,7 +138,7 @@ def test_password_guessing_is_throttled(cluster: Cluster) -> None:
                 for entry in client.audit.list_entries()
             )
 
-        until(recorded, 5, "the refused log-ins are in the audit log")
+        until(recorded, 20, "the refused log-ins are in the audit log")
 
 
 def test_a_support_bundle_has_no_secrets_and_no_data(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import ssl
 import threading
@@ -18,6 +17,7 @@ from quiesce import Client, create
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError, WrongCertificate
 from quiesce.rpc import tls
+from quiesce_core.base.durable_files import write_durably
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.cli.main import run
@@ -113,7 +113,8 @@ def test_the_authority_and_all_certificates_are_replaced_without_a_failed_call(
         try:
             for step in (["rotate"], ["issue", "daemon"], ["rotate", "--finish"]):
                 assert run(["certs", *step, "--directory", str(certificates)]) == 0
-                shutil.copy(certificates / "ca.crt", certificates / "daemon" / "ca.crt")
+                # A plain copy empties the file first, and a new client would refuse it.
+                write_durably(certificates / "daemon" / "ca.crt", (certificates / "ca.crt").read_bytes())
                 time.sleep(1.5)
         finally:
             stop.set()
