@@ -17,16 +17,20 @@ from tests.scenarios.production import Production, open_empty_site
 
 # These files take longest, so they start first. Otherwise one of them would run alone at the end.
 FIRST = (
-    "test_site_loss.py",
+    "test_console.py",
+    "test_queries.py",
+    "test_replica_verification.py",
+    "test_backup_availability.py",
     "test_retention.py",
     "test_backup_crashes.py",
     "test_drills.py",
-    "test_latency_budget.py",
-    "test_queries.py",
     "test_hostile_requests.py",
     "test_transfers.py",
-    "test_faulty_disks.py",
-    "test_replica_verification.py",
+    "test_backup_drain.py",
+    "test_backup_quorum.py",
+    "test_security.py",
+    "test_tls.py",
+    "test_studio.py",
     "test_coordinator_failover.py",
 )
 

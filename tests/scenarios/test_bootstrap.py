@@ -79,6 +79,7 @@ def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> Non
         assert len(contents(client)) == 10
 
 
+@pytest.mark.long
 def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: Cluster) -> None:
     """As in etcd-io/etcd#12227, where two empty members began anew and the third one's data went."""
     cluster.start()

@@ -93,9 +93,8 @@ def add_people(client: Client, first: int, count: int) -> None:
     client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
 
 
-@pytest.mark.parametrize(
-    "mutant", [pytest.param(NO_STAMP, id="no stamp"), pytest.param(WRONG_BASE, id="wrong base", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", [NO_STAMP, WRONG_BASE], ids=["no stamp", "wrong base"])
 def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, mutant: Mutant) -> None:
     with cluster_with(tmp_path, mutant) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)

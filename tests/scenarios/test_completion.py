@@ -93,7 +93,7 @@ class Shell:
         os.close(self._terminal)
 
 
-@pytest.fixture(params=SHELLS)
+@pytest.fixture(params=["bash", pytest.param("zsh", marks=pytest.mark.long)])
 def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shell]:
     program(request.param, f"the package {request.param}")
     running = Shell(request.param, tmp_path)

@@ -54,6 +54,7 @@ def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], ba
         return [summary.id for summary in snapshots.list(repository)], job, held
 
 
+@pytest.mark.long
 def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     backup = Backup(cluster, rate_limit=SLOW * 4, repository="one")
     job = backup.recorded()

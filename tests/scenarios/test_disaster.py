@@ -127,6 +127,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
             assert people_of(after) == here
 
 
+@pytest.mark.long
 @pytest.mark.timeout(120)
 def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons: list[Daemon]) -> None:
     with Cluster(tmp_path) as cluster:

@@ -78,7 +78,7 @@ def backup(cluster: Cluster, repository: str = "") -> str:
     return connected(take)
 
 
-def in_restore(cluster: Cluster, snapshot_id: str = "") -> str:
+def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
 
     def begin() -> str:
@@ -168,6 +168,7 @@ def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     assert left_on_disk(cluster) == []
 
 
+@pytest.mark.long
 def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> None:
     assert policies(cluster, "create", "nightly", "--cron", "0 2 1 1 *", "--drill-cron", "0 5 1 1 *").code == 0
     try:
@@ -219,8 +220,9 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster) -> No
     assert verified_ms(cluster, snapshot_id)
 
 
+@pytest.mark.long
 def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
-    drill_id = in_restore(cluster)
+    drill_id = in_restore(cluster, backup(cluster))
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []
     assert processes_of(cluster.directory / "drills") == []

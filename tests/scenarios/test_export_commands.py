@@ -70,6 +70,7 @@ def shell(cluster: Cluster, line: str, where: Path) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.long
 def test_export_can_be_piped_into_import(cluster: Cluster, tmp_path: Path) -> None:
     line = "quiesce export petshop - {} | quiesce import - --database {}"
     for name, option in (("packed", ""), ("plain", "--plain")):

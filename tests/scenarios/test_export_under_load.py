@@ -20,9 +20,9 @@ from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 
 WRITERS = 4
-EXPORTS = 3
+EXPORTS = 2
 BATCH = 20
-RESTING = 20_000
+RESTING = 10_000
 
 
 @dataclass

@@ -36,9 +36,9 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("rule", "flushes", "named"),
     [
         ("sync /raft/ .log", False, "fdatasync"),
-        ("write /raft/ .log", False, "write"),
-        ("sync /store- .log", True, "/store-"),
-        ("sync /store- .sst", True, "/store-"),
+        pytest.param("write /raft/ .log", False, "write", marks=pytest.mark.long),
+        pytest.param("sync /store- .log", True, "/store-", marks=pytest.mark.long),
+        pytest.param("sync /store- .sst", True, "/store-", marks=pytest.mark.long),
     ],
     ids=["fsync of the log", "write to the log", "fsync of the WAL", "fsync of a table"],
 )

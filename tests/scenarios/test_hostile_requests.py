@@ -1,7 +1,7 @@
 """No request stops a cluster: while hostile calls reach every method of every service, other clients are served.
 
 The methods are found by reflection, so a new one is covered automatically. A kind of hostile request is a function in
-`ATTACKS`.
+`ATTACKS` or `LONG_ATTACKS`.
 """
 
 from __future__ import annotations
@@ -255,7 +255,8 @@ def message(data: bytes) -> bytes:
     return b"\0" + struct.pack("!I", len(data)) + data
 
 
-ATTACKS = [idle_connections, idle_connections_for_metrics, calls_without_request, half_requests, empty_elements]
+ATTACKS = [idle_connections, empty_elements]
+LONG_ATTACKS = [idle_connections_for_metrics, calls_without_request, half_requests]
 
 
 @contextlib.contextmanager
@@ -285,7 +286,11 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.__name__)
+@pytest.mark.parametrize(
+    "attack",
+    [*ATTACKS, *(pytest.param(attack, marks=pytest.mark.long) for attack in LONG_ATTACKS)],
+    ids=lambda attack: attack.__name__,
+)
 async def test_other_clients_are_served(attack: Attack, cluster: Cluster, methods: dict[str, list[str]]) -> None:
     others, memory = Others(cluster), Memory(cluster)
     async with others.calling(), memory.sampled():

@@ -16,6 +16,7 @@ from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, check_all, contents, hammer, make_database
 
 
+@pytest.mark.long
 def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
         make_database(client, 10 * INDEX_BUILD_BATCH_RECORDS)

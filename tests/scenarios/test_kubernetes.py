@@ -141,6 +141,7 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     pods.wait_until_ready(3)
 
 
+@pytest.mark.long
 def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     """Kubernetes stops the pod, and starts it again elsewhere with its volume."""
     stopped = 0

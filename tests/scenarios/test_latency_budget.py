@@ -68,6 +68,7 @@ def load(cluster: Cluster) -> Iterator[None]:
         check_all(writers, contents(client))
 
 
+@pytest.mark.long
 def test_a_backup_with_an_impossible_budget_succeeds_at_the_lowest_rate(cluster: Cluster) -> None:
     with load(cluster):
         tight = Backup(cluster, latency_budget_ms=1, rate_limit=LIMIT, repository="tight").end(100)

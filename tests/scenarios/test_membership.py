@@ -30,6 +30,7 @@ def test_a_cluster_of_one_grows_to_three_under_writers(tmp_path: Path) -> None:
         check_all(writers, contents(client))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None:
     """Replace a node with a dead disk, the leader and a follower. No client request fails."""

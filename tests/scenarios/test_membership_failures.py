@@ -131,6 +131,7 @@ def test_node_removed_while_offline(cluster: Cluster) -> None:
         assert (client.admin.members().leader_id, client.admin.status(leader).term) == (leader, term)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_node_killed_while_joining_resumes(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1, spare=1) as cluster, cluster.client(timeout_s=30) as client:
@@ -159,6 +160,7 @@ def _serves(cluster: Cluster, node: int, client: Client) -> bool:
     return status is not None and status.serving == SERVING_STATE_SERVING
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_nodes_change_addresses(tmp_path: Path) -> None:
     """All at once while the cluster is down; then one alone."""

@@ -83,6 +83,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         client.drop_database(DATABASE)
 
 
+@pytest.mark.long
 def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_path: Path) -> None:
     with cluster.client() as client:
         make_database(client, 50)

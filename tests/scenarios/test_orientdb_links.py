@@ -12,6 +12,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.paths import EXAMPLES
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -80,6 +82,7 @@ def test_links_of_every_kind(cluster: Cluster) -> None:
     assert_same_ends(cluster, EXAMPLES / "link-swap-all-kinds.json", at_least=13)
 
 
+@pytest.mark.long
 def test_ten_thousand_edges(cluster: Cluster, graph_export: Path) -> None:
     records = of_file(graph_export)
     vertices = [name(records, rid) for rid, one in records.items() if one["@class"] == "Person"]

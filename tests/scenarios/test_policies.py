@@ -104,6 +104,7 @@ def test_scheduler_starts_runs_missed_during_coordinator_downtime(cluster: Clust
         policies(cluster, "delete", "often", "--yes")
 
 
+@pytest.mark.long
 def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -> None:
     with cluster.client() as client:
         expected = contents(client)

@@ -128,7 +128,9 @@ def workers(cluster: Cluster) -> list[int]:
     return [child for child in children if b"--snapshot-id=" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
+@pytest.mark.long
 def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -> None:
+    command(cluster, "backup")
     before = snapshots(cluster)
     write(cluster, 20_000, 2_000)
     repository = open_repository(cluster.repository)

@@ -71,6 +71,7 @@ def probe(url: str) -> int:
             return error.code
 
 
+@pytest.mark.long
 @pytest.mark.timeout(200)
 def test_nodes_without_data_wait_for_restore_and_keep_users(production: Production) -> None:
     expected = write_and_back_up(production, 100)

@@ -70,7 +70,7 @@ def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, peop
     assert third.pages_uploaded == 2
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_restore_matches_log_position_and_refuses_damaged_snapshot(
     cluster: Cluster, people: Client, tmp_path: Path, nodes: int
 ) -> None:

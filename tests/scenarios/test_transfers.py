@@ -100,7 +100,9 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
         asyncio.run(exported(cluster, "nothing", out))
 
 
-@pytest.mark.parametrize("error", [MalformedExport, DuplicateKeyInExport, TransferRefused])
+@pytest.mark.parametrize(
+    "error", [MalformedExport, pytest.param(DuplicateKeyInExport, marks=pytest.mark.long), TransferRefused]
+)
 def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
     path = tmp_path / "bad.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
@@ -179,6 +181,7 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
     assert not [name for name in names(cluster) if name.startswith("many")]
 
 
+@pytest.mark.long
 def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, tmp_path: Path) -> None:
     running = begun(cluster, tmp_path / "import.log")
     cluster.coordinator.kill()
