@@ -75,6 +75,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection.
+
+    They are 400,000 objects. Each full collection would stop a test for up to a second, while its timeouts run.
+    """
+    gc.collect()
+    gc.freeze()
+
+
 def shares_a_fixture(item: pytest.Item) -> bool:
     """Whether a test uses something that its module sets up once. Such tests run in one process of pytest-xdist."""
     fixtures: dict[str, list[pytest.FixtureDef[object]]] = getattr(item, "_fixtureinfo").name2fixturedefs  # noqa: B009

@@ -308,6 +308,8 @@ class RetryState:
     # Some attempt may have taken effect although it failed.
     maybe_applied: bool = False
     last_error: QuiesceError | None = None
+    # The current attempt has less than its usual time, because the call ends.
+    attempt_shortened: bool = False
     # The nodes that were asked, in order.
     contacted: dict[str, None] = field(default_factory=dict)
     # The seconds of the whole call, if these attempts are a part of it.
@@ -345,10 +347,11 @@ class RetryState:
             QuiesceError: no time is left.
         """
         remaining_s = self.check_remaining_s(now_s)
+        base_timeout_s = min(self.attempt_timeout_s, self.timeout_s / 3)
+        self.attempt_shortened = remaining_s < base_timeout_s
         if self.idempotency is Idempotency.NOT_IDEMPOTENT:
             # There is no other attempt after a lost answer, so this attempt gets all the time.
             return remaining_s
-        base_timeout_s = min(self.attempt_timeout_s, self.timeout_s / 3)
         limit_s = min(remaining_s, base_timeout_s * TIMEOUT_GROWTH**self.timeout_count)
         # If the rest would be too short for another attempt, this attempt gets all of the remaining time.
         return remaining_s if remaining_s - limit_s < base_timeout_s / 4 else limit_s
@@ -357,8 +360,12 @@ class RetryState:
         """Record why an attempt failed, and return whether another attempt is useful."""
         router.handle_event(to_routing_event(address, error), now_s)
         self.contacted[address] = None
-        # That another node leads does not explain why the leader gave no answer.
-        if self.last_error is None or not isinstance(error, NotLeader):
+        # That another node leads does not explain why the leader gave no answer. Neither does the timeout of a last
+        # attempt that had only a few milliseconds.
+        explains_nothing = isinstance(error, NotLeader) or (
+            self.attempt_shortened and isinstance(error, DeadlineExceeded)
+        )
+        if self.last_error is None or not explains_nothing:
             self.last_error = error
         self.timeout_count += isinstance(error, DeadlineExceeded)
         if is_outcome_ambiguous(error):

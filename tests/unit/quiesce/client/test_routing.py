@@ -238,6 +238,15 @@ def test_final_error_after_retries_are_exhausted(
     assert type(these.build_timeout_error()) is raised
 
 
+@pytest.mark.parametrize(("last_started_s", "raised"), [(109.9, NoLeader), (108.0, NoAnswer)])
+def test_timeout_of_shortened_attempt_hides_no_answer(last_started_s: float, raised: type[QuiesceError]) -> None:
+    state = attempts()
+    record_failure(state, NoLeader())
+    state.start_attempt(last_started_s)
+    record_failure(state, SLOW)
+    assert type(state.build_timeout_error()) is raised
+
+
 @pytest.mark.parametrize("effect", [Idempotency.READ_ONLY, Idempotency.IDEMPOTENT])
 def test_the_error_names_the_time_and_nodes_of_the_whole_call(effect: Idempotency) -> None:
     whole = attempts(effect)
