@@ -52,6 +52,7 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token
 from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.history import find_latest_snapshot, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.options import DIRECTORY, REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
@@ -81,6 +82,7 @@ class PreparedRepositories:
         keys: for the hosts.
         kit_entries: for the new recovery kit.
         latest_snapshots: by the name of each repository that can be restored. None: there are several histories.
+        manifests: the snapshots with the cluster's name, of all repositories and histories.
         report: one line for the operator about each repository that can be used.
         warnings: what will not work, each with its remedy.
     """
@@ -89,6 +91,7 @@ class PreparedRepositories:
     keys: list[str] = field(default_factory=list)
     kit_entries: list[KitRepository] = field(default_factory=list)
     latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
+    manifests: list[Manifest] = field(default_factory=list)
     report: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -356,7 +359,8 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
 
 def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> None:
     """Write the kit's certificate authority. Create a new one if the kit has none, or one that was replaced since."""
-    _, manifest = prepared.find_newest_snapshot()
+    # Any history counts, because the operator has not chosen one yet.
+    manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
     if kit.authority is None:
         reason = "The kit has no certificate authority."
     elif manifest is not None and has_replaced_authority(kit, manifest):
@@ -393,8 +397,11 @@ def _find_latest_snapshot(
     prepared: PreparedRepositories, name: str, address: str, key_file: KeyFile, cluster_name: str
 ) -> None:
     """Record and report the newest snapshot of a cluster in a repository. Raises the errors of `open_repository`."""
+    repository = open_repository(address, key=key_file)
+    manifests = repository.list_snapshots()
+    prepared.manifests += select_cluster_snapshots(manifests, cluster_name)
     try:
-        manifest = open_repository(address, key=key_file).find_snapshot(LATEST, cluster_name)
+        manifest = find_latest_snapshot(manifests, cluster_name, repository.location)
     except UnknownSnapshot:
         text = "It has no snapshot of all databases."
     except SeveralClusters as error:

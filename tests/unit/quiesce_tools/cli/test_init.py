@@ -206,6 +206,15 @@ def test_old_kit_does_not_revive_a_replaced_authority(
     assert ("all clients need" not in read_errors(capsys)) is keeps_authority
 
 
+def test_replaced_authority_is_noticed_among_several_histories(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site(authority_fingerprints=["f" * 64])
+    repository = open_repository("./second", key=KeyFile.from_kit(read_kit(KIT)))
+    manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s0", cluster_id="other", publish=False)
+    repository.publish_manifest(replace(manifest, cluster_name="shop"))
+    assert run(RECOVER) == 0
+    assert "was replaced" in read_errors(capsys)
+
+
 @pytest.mark.parametrize(
     "hosts",
     [["a", "A"], ["a:7101", "a:7102"], ["../a"], ["certs"], ["::1"], ["0.0.0.0"], ["a:1"], list("abcdefgh")],  # noqa: S104
