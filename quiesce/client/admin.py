@@ -448,7 +448,9 @@ class AsyncUsers:
         addresses = deque(self._calls.router.seeds)
         attempts = self._calls.new_retry_state("the log-in", Idempotency.IDEMPOTENT)
         while True:
-            address, timeout_s = addresses[0], attempts.start_attempt(time.monotonic())
+            # A busy node takes seconds to check a password, and counts an abandoned attempt as a failed one.
+            now_s = time.monotonic()
+            address, timeout_s = addresses[0], max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
             try:
                 return await self._calls.connections.call_unary(
                     address, lambda node: node.users.LogIn, request, "the log-in", timeout_s

@@ -77,13 +77,21 @@ class ConnectionPool(Generic[Stub]):
     Args:
         connect: returns the services at the other end of a channel.
         credentials: what the connections trust, and what the calls present.
+        connect_timeout_ms: as for `open_channel`.
     """
 
-    def __init__(self, connect: Callable[[grpc.aio.Channel], Stub], credentials: Credentials) -> None:
+    def __init__(
+        self,
+        connect: Callable[[grpc.aio.Channel], Stub],
+        credentials: Credentials,
+        *,
+        connect_timeout_ms: int | None = None,
+    ) -> None:
         # Sent with every call, so that a node of another cluster at the same address refuses it.
         self.metadata: Metadata = ()
         self.credentials = credentials
         self._connect = connect
+        self._connect_timeout_ms = connect_timeout_ms
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
         self._by_address: dict[str, Stub] = {}
@@ -101,7 +109,9 @@ class ConnectionPool(Generic[Stub]):
         if connection is None:
             if self._closed:
                 raise RuntimeError("the client is closed")
-            self._channels.append(open_channel(address, self.credentials, self._authorities))
+            self._channels.append(
+                open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
+            )
             connection = self._by_address[address] = self._connect(self._channels[-1])
         return connection
 

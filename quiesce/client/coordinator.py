@@ -81,6 +81,8 @@ Stub = TypeVar("Stub")
 
 # How long it may take until another coordinator leads after the leading one has failed.
 FAILOVER_S = 20.0
+# The time to connect to the only coordinator, because a call does not try it twice. Most commands wait 5 s for a call.
+_ONLY_COORDINATOR_CONNECT_MS = 4_000
 _RETRY_PAUSE_S = 0.3
 _REWATCH_PAUSE_S = 0.5
 _CHUNK_BYTES = 1 << 20
@@ -119,7 +121,8 @@ class AsyncCoordinatorClient(Generic[Stub]):
         """
         self._addresses = split_addresses(addresses)
         credentials = resolve_credentials(",".join(self._addresses), ca=ca, token=token, insecure=insecure)
-        self._connections = ConnectionPool(self._make_stub, credentials)
+        connect_timeout_ms = _ONLY_COORDINATOR_CONNECT_MS if len(self._addresses) == 1 else None
+        self._connections = ConnectionPool(self._make_stub, credentials, connect_timeout_ms=connect_timeout_ms)
         self._timeout_s = self._timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
         self._idle_s = self._idle_s if idle_s is None else arguments.check_seconds("idle_s", idle_s)
         self._address = self._addresses[0]

@@ -17,7 +17,11 @@ _FLUSH_TIMEOUT_S = 1.0
 
 
 def open_channel(
-    address: str, credentials: Credentials | None = None, authorities: TrustedAuthorities | None = None
+    address: str,
+    credentials: Credentials | None = None,
+    authorities: TrustedAuthorities | None = None,
+    *,
+    connect_timeout_ms: int | None = None,
 ) -> grpc.aio.Channel:
     """Return a channel to `host:port`. It connects on first use, and reconnects when necessary.
 
@@ -25,6 +29,7 @@ def open_channel(
         address: `host:port`.
         credentials: what the channel trusts (default: as for a client). Each call must present the token itself.
         authorities: the file `ca` of the credentials, if the caller has read it already.
+        connect_timeout_ms: the time for one attempt to connect (default: a second).
 
     Raises:
         FileUnusable: the certificate of the authority cannot be read.
@@ -33,8 +38,11 @@ def open_channel(
     credentials = credentials or resolve_credentials(address)
     # A client also connects to the addresses that nodes report, so the check at its creation is not enough.
     check_connection_allowed(address, credentials)
+    limits = dict(CHANNEL_OPTIONS)
+    if connect_timeout_ms is not None:
+        limits["grpc.min_reconnect_backoff_ms"] = connect_timeout_ms
     # Use a separate subchannel pool, because clients of different clusters must not share back-off.
-    options: list[tuple[str, int | str]] = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+    options: list[tuple[str, int | str]] = [*limits.items(), ("grpc.use_local_subchannel_pool", 1)]
     # `https_proxy` is meant for buckets and webhooks. Only `grpc_proxy` applies to the cluster.
     options.append(("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))))  # noqa: SIM112 - gRPC's name
     if not credentials["ca"]:
