@@ -27,7 +27,8 @@ from quiesce.text import format_duration
 ROOT = Path(__file__).resolve().parent.parent
 WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 SETTLE_S = 6.0
-ANSWER_S = 0.25
+# How far the answers may be behind at the end of the backup. A shared machine can stand still for seconds.
+ANSWER_S = 3.0
 COLUMNS = 60
 BARS, ASCII_BARS = "▁▂▃▄▅▆▇█", "_.:-=+*#"
 

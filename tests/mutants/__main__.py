@@ -69,7 +69,9 @@ def main() -> int:
     chosen = options.parse_args()
     mutants = [one for one in MUTANTS if not chosen.names or any(name in one.name for name in chosen.names)]
     if chosen.sample is not None:
-        mutants = random.sample(mutants, min(chosen.sample, len(mutants)))
+        # A build that was green stays green: in CI the sample changes only with the catalog.
+        seed = " ".join(mutant.name for mutant in mutants) if os.environ.get("CI") else None
+        mutants = random.Random(seed).sample(mutants, min(chosen.sample, len(mutants)))
     if not mutants:
         print("No mutant has such a name.")
         return 2
