@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -78,6 +79,18 @@ def serving(cluster: Cluster, node: int) -> Callable[[], bool]:
         return status is not None and status.serving == node_pb2.SERVING_STATE_SERVING
 
     return ask
+
+
+def wait_until_drainable(cluster: Cluster) -> None:
+    """Wait until the coordinator would drain a replica. It connects to a restarted node up to a second late."""
+
+    def would_drain() -> bool:
+        with contextlib.suppress(QuiesceError):
+            return bool(backups.preview(drain=backup_pb2.DRAIN_ALWAYS))
+        return False
+
+    with cluster.backups() as backups:
+        until(would_drain, 20, "the coordinator would drain a replica")
 
 
 def read_until(client: Client, stop: threading.Event, failures: list[QuiesceError], answered: list[int]) -> None:

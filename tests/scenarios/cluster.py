@@ -14,11 +14,14 @@ from types import TracebackType
 from typing import Self
 from unittest import mock
 
+import grpc
 import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce import Backups, Client, Snapshots
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import MembershipChangeRefused, QuiesceError
+from quiesce.rpc import tls
 from quiesce.v1 import node_pb2
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -26,6 +29,9 @@ from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.daemon import Daemon, until
 
 CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
+# Options of nodes for tests that rely on who leads. An election then needs 4 to 8 s without a leader. By default it
+# needs 1 to 2 s, and a busy machine can hold a process up for that long.
+STABLE_LEADER = {"election-ticks": "80"}
 
 
 def use_test_certificate(directory: Path) -> None:
@@ -72,11 +78,20 @@ def free_port_range(count: int) -> int:
     raise RuntimeError("no free ports")
 
 
-def _listens(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    with contextlib.suppress(OSError), socket.create_connection((host, int(port)), timeout=1):
+def _answers(address: str) -> bool:
+    """Return whether a daemon answers a health check. Its port accepts connections before that."""
+    with open_blocking_channel(address) as channel, contextlib.suppress(grpc.RpcError):
+        health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=10)
         return True
     return False
+
+
+def open_blocking_channel(address: str, *more_options: tuple[str, str]) -> grpc.Channel:
+    """Return a channel for blocking calls that trusts the certificate of the tests."""
+    options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1), *more_options]
+    if ca := get_daemon_credentials()["ca"]:
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(Path(ca).read_bytes()), options=options)
+    return grpc.insecure_channel(address, options=options)
 
 
 class Cluster:
@@ -187,6 +202,7 @@ class Cluster:
                 daemon.start()
         if not self.await_restore:
             self.wait_until_serving()
+            self.wait_for_coordinators()
 
     def joiner(self, node: int, *, address: str | None = None, join: str | None = None) -> Daemon:
         """Return a further node, not started, that joins this cluster; it may be that its id is not added yet."""
@@ -272,7 +288,16 @@ class Cluster:
                 )
 
             until(awaiting, timeout_s, "every node awaits a restore")
-        until(lambda: all(map(_listens, self.coordinator_address.split(","))), timeout_s, "the coordinators listen")
+        self.wait_for_coordinators()
+
+    def wait_for_coordinators(self) -> None:
+        """Wait until the coordinators take requests. Clients themselves wait until one of them leads."""
+
+        def all_answer() -> bool:
+            self.check_alive()
+            return all(map(_answers, self.coordinator_address.split(",")))
+
+        until(all_answer, 30, "the coordinators answer")
 
     def check_alive(self) -> None:
         """Fail if a daemon has ended by itself, and show the end of its log."""
@@ -283,9 +308,9 @@ class Cluster:
                 raise AssertionError(f"{name} ended with code {code}:\n{daemon.tail()}")
 
     def leader(self) -> int:
-        """Return the id of the leader."""
+        """Return the id of the leader. Wait for an election if necessary."""
         with self.client() as client:
-            return int(client.admin.members().leader_id)
+            return until(lambda: client.admin.members().leader_id, 30, "a leader")
 
     def followers(self) -> list[int]:
         leader = self.leader()

@@ -9,12 +9,13 @@ import pytest
 
 from quiesce import Client
 from quiesce.limits import CHANNEL_OPTIONS
-from tests.scenarios.cluster import Cluster, use_test_certificate
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, use_test_certificate
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.launcher import Launcher
 from tests.scenarios.people import DATABASE, make_database
 from tests.scenarios.production import Production, open_empty_site
 
+PATIENT_OPTIONS = [*CHANNEL_OPTIONS, ("grpc.min_reconnect_backoff_ms", 4_000)]
 # These files take longest, so they start first. Otherwise one of them would run alone at the end.
 FIRST = (
     "test_console.py",
@@ -54,20 +55,28 @@ def launcher() -> Iterator[None]:
     Daemon.launcher = None
 
 
+@pytest.fixture(scope="session", autouse=True)
+def patient_connections() -> Iterator[None]:
+    """Tests make many single calls on new connections. On a busy machine, the usual second to connect is too short."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", PATIENT_OPTIONS)
+        yield
+
+
 @pytest.fixture
 def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that stops reading a stream receives at most 64 KiB more of it.
 
     Otherwise gRPC enlarges the window by the bandwidth that it measures, and may receive a whole scan in advance.
     """
-    options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
+    options = [*PATIENT_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
     monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", options)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes and a coordinator, for modules without a cluster of their own."""
-    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
         yield running
 
 

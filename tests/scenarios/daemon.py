@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 from quiesce.errors import QuiesceError, list_error_classes
 from tests.paths import ROOT
@@ -149,20 +149,22 @@ def named_error(text: str, code: int | None) -> type[QuiesceError] | None:
 
 # Tests state how long something may take on a quiet machine. A busy one gets so many times as long.
 PATIENCE = 4
+Result = TypeVar("Result")
 
 
-def until(true: Callable[[], object], timeout_s: float, what: str, every_s: float = 0.05) -> None:
-    """Wait until `true()` returns something true.
+def until(true: Callable[[], Result], timeout_s: float, what: str, every_s: float = 0.05) -> Result:
+    """Wait until `true()` returns something true, and return that.
 
     Raises:
         TimeoutError: it did not within PATIENCE times `timeout_s`; `what` is the message.
     """
     asked = time.monotonic()
     deadline = asked + PATIENCE * timeout_s
-    while not true():
+    while not (result := true()):
         answered = time.monotonic()
         if answered > deadline:
             raise TimeoutError(f"not within {PATIENCE * timeout_s:g} s: {what}")
         # A question that runs a command must not take the processor from what it waits for.
         time.sleep(max(every_s, min(1.0, 2 * (answered - asked))))
         asked = time.monotonic()
+    return result

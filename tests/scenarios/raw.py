@@ -8,17 +8,16 @@ import functools
 import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from pathlib import Path
 from typing import Any, Self, TypeVar, cast
 
 import grpc
 
 from quiesce.errors import QuiesceError
-from quiesce.rpc import from_rpc_error, open_channel, tls
+from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import Cluster, open_blocking_channel
 from tests.scenarios.daemon import PATIENCE
 
 T = TypeVar("T")
@@ -53,17 +52,8 @@ class _Identified:
 @contextlib.contextmanager
 def blocking_channel(address: str, *, service_config: Mapping[str, Any] | None = None) -> Iterator[grpc.Channel]:
     """Open a channel for blocking calls that present the certificate of the tests."""
-    ca = get_daemon_credentials()["ca"]
-    credentials = grpc.ssl_channel_credentials(Path(ca).read_bytes()) if ca else None
-    options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1)]
-    if service_config:
-        options.append(("grpc.service_config", json.dumps(service_config)))
-    opened = (
-        grpc.insecure_channel(address, options=options)
-        if credentials is None
-        else grpc.secure_channel(address, credentials, options=options)
-    )
-    with opened as channel:
+    options = [("grpc.service_config", json.dumps(service_config))] if service_config else []
+    with open_blocking_channel(address, *options) as channel:
         yield cast("grpc.Channel", _Identified(channel))
 
 
@@ -90,7 +80,7 @@ class RawNode:
     async def status(self) -> node_pb2.NodeStatus | None:
         """Return what it says of itself, or None where it does not answer."""
         try:
-            return await self.node.GetStatus(node_pb2.GetStatusRequest(), timeout=1)
+            return await self.node.GetStatus(node_pb2.GetStatusRequest(), timeout=10)
         except grpc.RpcError:
             return None
 
@@ -134,6 +124,16 @@ async def leader_of(nodes: Mapping[int, RawNode], *, within_s: float = 60) -> in
         return None
 
     return await soon(found, within_s, "a leader")
+
+
+async def wait_until_all_serve(nodes: Mapping[int, RawNode]) -> None:
+    """Wait until all nodes serve, and name the same leader."""
+
+    async def find_common_leader() -> int | None:
+        leaders = {(await node.is_in(node_pb2.SERVING_STATE_SERVING, within_s=60)).leader_id for node in nodes.values()}
+        return leaders.pop() if len(leaders) == 1 and 0 not in leaders else None
+
+    await soon(find_common_leader, 60, "all nodes name the same leader")
 
 
 async def soon(found: Callable[[], Awaitable[T | None]], within_s: float, what: str) -> T:

@@ -38,8 +38,8 @@ from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from tests.paths import ROOT, program
-from tests.scenarios.backup import Backup
-from tests.scenarios.cluster import Cluster, free_ports
+from tests.scenarios.backup import Backup, wait_until_drainable
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.metrics import scrape
 from tests.scenarios.raw import blocking_channel
@@ -67,7 +67,8 @@ def fill_class(client: Client, database: str, class_name: str, records: int, tex
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # With this grace period, a drain that ends reads does so at once.
-    with Cluster(tmp_path_factory.mktemp("unnoticed"), metrics=True, node_options={"drain-grace": "10ms"}) as running:
+    options = {**STABLE_LEADER, "drain-grace": "10ms"}
+    with Cluster(tmp_path_factory.mktemp("unnoticed"), metrics=True, node_options=options) as running:
         with running.client() as client:
             client.create_database(EMPTY)
             client.create_database(SHOP)
@@ -156,6 +157,7 @@ def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
 
 def back_up(cluster: Cluster, node_id: int = 0) -> backup_pb2.Job:
     """Make a complete backup that drains its replica."""
+    wait_until_drainable(cluster)
     backup = Backup(cluster, node_id=node_id, databases=[EMPTY])
     job = backup.end()
     assert (backup.error, job.state, job.drained) == (None, backup_pb2.JOB_STATE_SUCCEEDED, True)
@@ -165,6 +167,7 @@ def back_up(cluster: Cluster, node_id: int = 0) -> backup_pb2.Job:
 @contextlib.contextmanager
 def slow_backup(cluster: Cluster, node_id: int) -> Iterator[Backup]:
     """Keep a node (0: any) drained by a backup that would take very long."""
+    wait_until_drainable(cluster)
     backup = Backup(cluster, node_id=node_id, rate_limit=1_000)
     job = backup.wait_for("snapshot")
     try:
@@ -308,8 +311,7 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
     def busy_nodes() -> list[int]:
         return [node for node in cluster.members if client.admin.status(node).long_reads]
 
-    until(busy_nodes, 20, "a long read")
-    return busy_nodes()[0]
+    return until(busy_nodes, 20, "a long read")[0]
 
 
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

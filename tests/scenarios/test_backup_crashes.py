@@ -8,12 +8,12 @@ import pytest
 
 from quiesce.errors import QuiesceError
 from quiesce.v1 import backup_pb2
-from tests.scenarios.backup import PEOPLE, SLOW, Backup, serving
+from tests.scenarios.backup import PEOPLE, SLOW, Backup, serving, wait_until_drainable
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import make_database
 
-LEASE_S = 3.0
+LEASE_S = 6.0
 # A replica serves again at most so many seconds after the end of its lease.
 BACK_S = 10.0
 # A coordinator that is stopped leaves its replica out for so long, for the next one.
@@ -36,34 +36,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def drains(cluster: Cluster) -> bool:
-    """Return whether the coordinator would drain a replica for a backup now."""
-    with cluster.backups() as backups:
-        try:
-            backups.preview(drain=backup_pb2.DRAIN_ALWAYS)
-        except QuiesceError:
-            return False
-    return True
-
-
 @pytest.fixture
 def empty(cluster: Cluster) -> str:
     """The name of a repository without snapshots, as soon as a replica can be drained."""
-    until(lambda: drains(cluster), 20, "the coordinator would drain a replica")
+    wait_until_drainable(cluster)
     return next(name for name in REPOSITORIES if not (cluster.directory / name).exists())
 
 
-def listens(cluster: Cluster) -> bool:
-    with cluster.backups() as backups:
-        try:
-            backups.list()
-        except QuiesceError:
-            return False
-    return True
-
-
 def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2)
     job = backup.wait_for("snapshot")
     assert not serving(cluster, job.node_id)()
     cluster.coordinator.kill()
@@ -97,7 +78,7 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
     until(serving(cluster, job.node_id), HAND_OVER_S, "the replica back, long before its lease would end")
     cluster.coordinator.start()
     with cluster.backups() as backups:
-        until(lambda: listens(cluster), 20, "the coordinator listens")
+        cluster.wait_for_coordinators()
         assert backups.cancel(job.id).state == backup_pb2.JOB_STATE_CANCELLED
     backup.end()
     until(serving(cluster, job.node_id), 10, "the replica back in rotation")
@@ -105,8 +86,9 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
 
 
 def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease_ms=60_000)
     job = backup.wait_for("snapshot")
+
     cluster.nodes[job.node_id].kill()
     cluster.nodes[job.node_id].start()
     last = backup.end()
@@ -134,8 +116,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     assert not any(status.HasField("lease") for status in statuses)
     cluster.nodes[job.node_id].start()
     until(serving(cluster, job.node_id), 20, "the replica back in rotation after its restart")
-    # The coordinator's own connection to it may take a moment longer.
-    until(lambda: drains(cluster), 20, "the coordinator would drain a replica again")
+    wait_until_drainable(cluster)
     again = Backup(cluster).end()
     assert again.state == backup_pb2.JOB_STATE_SUCCEEDED, again.error_message
 
@@ -160,7 +141,7 @@ def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.coordinator.stop()
     cluster.coordinator.arguments += ["--stall-timeout", "4s"]
     cluster.coordinator.start()
-    until(lambda: listens(cluster), 20, "the coordinator listens")
+    cluster.wait_for_coordinators()
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
     job = backup.wait_for("snapshot")
     cluster.nodes[job.node_id].pause()

@@ -23,9 +23,9 @@ from quiesce.errors import (
 from quiesce.records import create
 from quiesce.v1 import backup_pb2, node_pb2
 from quiesce_core.repository import open_repository
-from tests.scenarios.backup import PEOPLE, SLOW, Backup, read_until, serving
+from tests.scenarios.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, Writer, contents, make_database, person
 
@@ -34,10 +34,11 @@ from tests.scenarios.people import DATABASE, Writer, contents, make_database, pe
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, coordinator_options={"lease": "3s"}, repositories=["fresh"]) as running,
+        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh"]) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)
+        wait_until_drainable(running)
         yield running
     for daemon in (*running.nodes.values(), running.coordinator):
         # gRPC's own words when it holds a fork up, and the daemon with it.
@@ -105,6 +106,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     daemon.stop()
     daemon.arguments.append("--nobackup")
     cluster.start()
+    wait_until_drainable(cluster)
     leader = cluster.leader()
     preview = ("backup", "--dry-run", "--coordinator", cluster.coordinator_address)
     answer = quiesce(*preview, "--output", "json")
@@ -127,7 +129,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
     # Empty: in the usual one, most pages are there already.
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         # It would take hours.
-        first = Backup(cluster, rate_limit=1_000, repository="fresh")
+        first = Backup(cluster, rate_limit=1_000, repository="fresh", lease_ms=6_000)
         job = first.wait_for("snapshot")
         began = time.monotonic()
         second = Backup(cluster)
@@ -136,7 +138,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         assert second.error.fields["job_id"] == job.id
         assert first.is_alive(), "it was to be refused at once, not after the first one"
         # The backup takes longer than a lease without renewal.
-        until(lambda: first.job.snapshot_id and time.monotonic() - began > 4, 10, "more than a lease")
+        until(lambda: first.job.snapshot_id and time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()
         with cluster.client() as client:
             assert client.admin.status(job.node_id).lease.epoch == job.epoch

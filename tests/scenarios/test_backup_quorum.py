@@ -14,14 +14,14 @@ from quiesce.v1 import backup_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.scenarios.backup import Backup
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, contents, make_database, person, write_people
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), coordinator_options={"lease": "3s"}) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
         yield running
 
 
@@ -53,11 +53,12 @@ def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: C
     for number in range(20):
         people.write(DATABASE, [create(person(number), class_name="Person")])
     assert len(contents(people)) == 20
-    assert cluster.leader() not in (leader, drained)
+    until(lambda: cluster.leader() not in (leader, drained), 20, "the third node leads")
     people.admin.undrain(lease.epoch)
     cluster.start()
 
 
+@pytest.mark.long
 def test_lease_of_dead_owner_expires(cluster: Cluster, people: Client) -> None:
     drained = cluster.followers()[0]
     before_ms = people.admin.status(drained).history[-1].at_ms
@@ -84,7 +85,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
         assert (job.state, job.drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)
         assert (dead not in job.confirmed_nodes, len(job.confirmed_nodes), job.replicas) == (True, 2, 3)
         _restores(cluster, job.snapshot_id, tmp_path)
-        assert quiesce("policies", "create", "often", "--every", "1h", *coordinator).code == 0
+        assert quiesce("policies", "create", "often", "--cron", "@yearly", *coordinator).code == 0
         assert quiesce("policies", "run", "often", *coordinator).code == 0
         until(lambda: backups.list()[0].policy == "often" and backups.list()[0].ended_ms, 60, "the scheduled backup")
         assert (backups.list()[0].state, backups.list()[0].drained) == (backup_pb2.JOB_STATE_SUCCEEDED, False)

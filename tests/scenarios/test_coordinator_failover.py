@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce.v1 import backup_pb2
 from tests.scenarios.backup import PEOPLE, SLOW, Backup, serving
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
 from tests.scenarios.raw import blocking_channel
@@ -25,7 +25,13 @@ OPTIONS = {"lease": "60s"}
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, coordinators=2, coordinator_options=OPTIONS, repositories=["one", "other"]) as running,
+        Cluster(
+            directory,
+            coordinators=2,
+            node_options=STABLE_LEADER,
+            coordinator_options=OPTIONS,
+            repositories=["one", "other"],
+        ) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+import pytest
+
 from quiesce import Client
 from quiesce.records import create
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import PATIENCE
 from tests.scenarios.people import DATABASE, advanced, check_all, contents, hammer, person
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster with the default election timeout."""
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+        yield running
 
 
 def test_new_leader_serves_soon_after_leader_crash(cluster: Cluster, people: Client) -> None:

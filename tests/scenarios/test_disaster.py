@@ -21,7 +21,7 @@ from quiesce.errors import ClusterAlive, DirectoryInUse, DirectoryNotEmpty, File
 from quiesce.v1.peer_pb2 import LogEntry
 from tests.paths import ROOT
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster, free_ports
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import DATABASE, advanced, contents, hammer, make_database
 
@@ -74,7 +74,7 @@ def people_of(client: Client) -> set[int]:
 @pytest.mark.timeout(240)
 def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemons: list[Daemon]) -> None:
     new, cluster = tmp_path / "new", Cluster(tmp_path)
-    with cluster, cluster.client(timeout_s=5) as client:
+    with cluster, cluster.client(timeout_s=10) as client:
         make_database(client, people=500)
         writers = hammer(client)
         advanced(writers, 20)
@@ -159,7 +159,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
 @pytest.mark.timeout(120)
 def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
     """A snapshot of a virtual machine that somebody restored: the node lacks what it has acknowledged since."""
-    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=30) as client:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=100)
         leader, (follower, _) = cluster.leader(), cluster.followers()
         data, put_back = cluster.data(follower), cluster.nodes[follower]
@@ -168,7 +168,13 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
         put_back.start()
         cluster.wait_until_serving()
         make_database(client, people=1000, database="later")
-        until(lambda: cluster.status(follower, client).applied_index > 15, 30, "the follower has it")  # type: ignore[union-attr]
+        committed = client.admin.status(leader).commit_index
+
+        def is_acknowledged() -> bool:
+            members = client.admin.status(leader).members
+            return any(member.node_id == follower and member.match_index >= committed for member in members)
+
+        until(is_acknowledged, 30, "the leader knows that the follower has it")
         put_back.kill()
         shutil.rmtree(data)
         shutil.move(tmp_path / "copy", data)

@@ -18,7 +18,7 @@ import pytest
 
 from quiesce.errors import ExitCode, NodeRemoved
 from tests.s3_server import running_s3
-from tests.scenarios.cluster import CREDENTIAL_VARIABLES, free_port_range
+from tests.scenarios.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range
 from tests.scenarios.console import Step, program, section, steps, with_ports
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.production import Host, Production, open_empty_site
@@ -27,7 +27,8 @@ pytestmark = pytest.mark.guide
 SERVES_WITHIN_S = 120
 # Commands that change nothing.
 _LOOKS = re.compile(
-    r"quiesce (--context \S+ )?(databases|drills|jobs|nodes|policies|snapshots)"
+    r"quiesce jobs watch .*|"
+    r"quiesce (--context \S+ )?(audit|databases|doctor|drills|jobs|nodes|policies|snapshots)"
     r"( (list|next|show|why)\b[^;|]*| -[^;|]*)?"
 )
 _STAY = ("quiesce up", "quiesce node ", "quiesce coordinator ", "quiesce web")
@@ -51,6 +52,7 @@ class Reader:
             "XDG_CONFIG_HOME": str(directory / "config"),
             "QUIESCE_CLUSTER": ",".join(f"127.0.0.1:{first + node}" for node in (1, 2, 3)),
             "QUIESCE_COORDINATOR": f"127.0.0.1:{first}",
+            "QUIESCE_NODE_ELECTION_TICKS": STABLE_LEADER["election-ticks"],
         }
 
     def here(self, step: Step) -> Step:
@@ -142,6 +144,9 @@ class Reader:
         process = self._quiesce(arguments, self._directory / f"terminal-{len(self._background)}.log")
         self._background.append(process)
         deadline = time.monotonic() + SERVES_WITHIN_S
+        if arguments[0] == "coordinator" and not step.expected:
+            # A reader types slowly enough for the cluster to start.
+            step = replace(step, expected=("ready cluster=",))
         while step.missing(process.log.read_text()):
             assert process.running, process.log.read_text()
             assert time.monotonic() < deadline, process.log.read_text()

@@ -13,8 +13,9 @@ import pytest
 from quiesce import Drills
 from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
 from quiesce.records import RID, create
+from quiesce_core.base import failpoints
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, make_database, person
 
@@ -28,7 +29,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"drill-directory": str(directory / "drills")}
     with (
-        Cluster(directory, coordinator_options=options, repositories=["damaged"]) as running,
+        Cluster(
+            directory, node_options=STABLE_LEADER, coordinator_options=options, repositories=["damaged"]
+        ) as running,
         running.client() as client,
     ):
         made = make_database(client, PEOPLE)
@@ -202,9 +205,15 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         policies(cluster, "delete", "nightly", "--yes")
 
 
-def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster) -> None:
+def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)
+    held = tmp_path / "held"
+    cluster.coordinator.stop()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(failpoints.ENVIRONMENT, f"drill.count.before@{held}")
+        cluster.start()
     drill_id = in_restore(cluster, snapshot_id)
+    until(held.exists, 60, "the drill has restored the snapshot")
     assert left_on_disk(cluster)
     assert processes_of(cluster.directory / "drills")
     cluster.coordinator.kill()

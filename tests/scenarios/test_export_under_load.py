@@ -18,6 +18,7 @@ from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb import ExportReader
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
+from tests.scenarios.daemon import until
 
 WRITERS = 4
 EXPORTS = 2
@@ -132,12 +133,18 @@ def test_export_under_load_matches_store_at_its_log_index(cluster: Cluster, tmp_
         writers = [Writer(cluster.client(), seed) for seed in range(1, WRITERS + 1)]
         for writer in writers:
             writer.start()
-        exports = []
-        for number in range(EXPORTS):
+        exports: list[tuple[int, dict[RID, int]]] = []
+        indexes_under_load: set[int] = set()
+
+        def export_once_more() -> bool:
             before = [writer.answers for writer in writers]
-            exports.append(exported(cluster, tmp_path / f"{number}.json.gz"))
-            # There was load: each of them wrote meanwhile.
-            assert all(writer.answers > was for writer, was in zip(writers, before, strict=True))
+            exports.append(exported(cluster, tmp_path / f"{len(exports)}.json.gz"))
+            # All exports are compared, but only those count during which each writer wrote.
+            if all(writer.answers > was for writer, was in zip(writers, before, strict=True)):
+                indexes_under_load.add(exports[-1][0])
+            return len(indexes_under_load) == EXPORTS
+
+        until(export_once_more, 30, f"{EXPORTS} exports under load")
         for writer in writers:
             writer.ended.set()
         for writer in writers:
@@ -145,7 +152,6 @@ def test_export_under_load_matches_store_at_its_log_index(cluster: Cluster, tmp_
             assert not writer.is_alive()
             assert writer.failures == []
             writer.client.close()
-        assert len({index for index, _ in exports}) == EXPORTS
         for index, found in exports:
             expected = {rid: value for writer in writers for rid, value in writer.expected(index).items()}
             assert found == resting | expected

@@ -14,7 +14,7 @@ from quiesce.rpc import from_rpc_error
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from tests.paths import program
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.scenarios.raw import blocking_channel
@@ -88,11 +88,13 @@ def flip(path: Path, byte: int) -> None:
 
 
 def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster, cluster.client() as client:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         node = cluster.followers()[0]
         daemon = cluster.nodes[node]
         make_database(client, 3000)
         before = contents(client)
+        committed = client.admin.status(cluster.leader()).commit_index
+        until(lambda: client.admin.status(node).applied_index >= committed, 30, "the node has all records")
         daemon.stop()
         table = max((cluster.data(node) / "store").rglob("*.sst"), key=lambda path: path.stat().st_size)
         flip(table, table.stat().st_size // 3)

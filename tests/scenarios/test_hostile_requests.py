@@ -29,7 +29,7 @@ from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, RE
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce_core.daemon.process import read_resident_bytes
-from tests.scenarios.cluster import Cluster, without_test_certificate
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, without_test_certificate
 from tests.scenarios.frames import Connection
 from tests.scenarios.metrics import scrape
 
@@ -51,7 +51,10 @@ EMPTY_FIELD = b"\x0a\x00"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # These tests write the frames of HTTP/2 themselves.
-    with without_test_certificate(), Cluster(tmp_path_factory.mktemp("hostile"), metrics=True) as cluster:
+    with (
+        without_test_certificate(),
+        Cluster(tmp_path_factory.mktemp("hostile"), metrics=True, node_options=STABLE_LEADER) as cluster,
+    ):
         with cluster.client() as client:
             client.create_database("d")
         yield cluster
@@ -70,8 +73,6 @@ def servers(cluster: Cluster) -> list[str]:
 
 def found_methods(address: str) -> list[str]:
     with grpc.insecure_channel(address) as channel:
-        # The cluster counts as started when its nodes serve. The coordinator may still be starting.
-        grpc.channel_ready_future(channel).result(30)
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = DescriptorPool(database)
         services = [pool.FindServiceByName(name) for name in database.get_services()]

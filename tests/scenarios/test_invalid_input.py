@@ -19,7 +19,7 @@ from quiesce.records import create, update
 from quiesce.v1 import record_pb2, record_pb2_grpc
 from tests.paths import ROOT
 from tests.scenarios.cli import quiesce, refused
-from tests.scenarios.cluster import Cluster, free_ports
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.people import DATABASE, contents, make_database, person
 from tests.scenarios.raw import blocking_channel
 
@@ -30,7 +30,10 @@ WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"repositories": f"unusable={directory}/a-file/below,small={directory}/small"}
-    with Cluster(directory, coordinator_options=options) as running, running.client() as client:
+    with (
+        Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running,
+        running.client() as client,
+    ):
         make_database(client, 10)
         yield running
 

@@ -128,8 +128,9 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
         pods.start_node(3).kill()
         pods.start_node(3)
         pods.wait_until_ready(3)
-        members = client.admin.members().members
-        assert [(member.node_id, member.learner) for member in members] == [(1, False), (2, False), (4, False)]
+        expected = [(1, False), (2, False), (4, False)]
+        # Any node may answer, and it may be a moment behind.
+        until(lambda: [(m.node_id, m.learner) for m in client.admin.members().members] == expected, 10, str(expected))
     # The lost volume comes back.
     pods.running["quiesce-2"].kill()
     volume.rename(new)
@@ -162,7 +163,6 @@ def test_new_pods_become_voters(pods: Pods) -> None:
     for node in (4, 5):
         pods.start_node(node)
     pods.wait_until_ready(4, 5)
+    expected = {(address, False) for address in pods.nodes.values()}
     with pods.client() as client:
-        members = client.admin.members().members
-    assert sorted(member.address for member in members) == sorted(pods.nodes.values())
-    assert not any(member.learner for member in members)
+        until(lambda: {(m.address, m.learner) for m in client.admin.members().members} == expected, 10, "five voters")

@@ -17,7 +17,7 @@ from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce_core.repository import open_repository
 from tests.scenarios.backup import Backup, read_until
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, Writer, check_all, contents, make_database, person
 
@@ -33,7 +33,7 @@ _TURNS = itertools.count(1)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, coordinator_options={"lease": "10s"}, repositories=["tight", "free", "slow"]) as running,
+        Cluster(directory, node_options=STABLE_LEADER, repositories=["tight", "free", "slow"]) as running,
         running.client() as client,
     ):
         make_database(client)
@@ -160,7 +160,7 @@ def test_invalid_budget_is_rejected_before_backup_starts(cluster: Cluster, text:
 
 def test_policy_accepts_latency_budget(cluster: Cluster) -> None:
     address = ("--coordinator", cluster.coordinator_address)
-    made = quiesce("policies", "create", "gentle", "--every", "1h", "--latency-budget", "1ms", *address)
+    made = quiesce("policies", "create", "gentle", "--cron", "@yearly", "--latency-budget", "1ms", *address)
     assert made.code == 0, made.error
     assert "p99 1 ms\n" in quiesce("policies", "show", "gentle", *address).output
     assert quiesce("policies", "run", "gentle", *address).code == 0

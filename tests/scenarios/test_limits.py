@@ -14,8 +14,8 @@ from nodes.service.requests import CLUSTER_ID_KEY
 from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, Overloaded, ScanStalled, WrongCluster
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
-from tests.scenarios.cluster import Cluster
-from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
+from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed, wait_until_all_serve
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 STALE = record_pb2.READ_CONSISTENCY_STALE
@@ -24,7 +24,8 @@ SCANS = 2
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    options = {"max-scans": str(SCANS), "scan-stall": "3s"}
+    # The unread scans must outlast the 2 s for which a further scan waits for a slot.
+    options = {**STABLE_LEADER, "max-scans": str(SCANS), "scan-stall": "8s"}
     cluster = Cluster(tmp_path_factory.mktemp("limits"), node_options=options)
     try:
         yield cluster
@@ -35,8 +36,7 @@ def cluster(tmp_path_factory):
 @pytest.fixture
 async def nodes(cluster):
     async with raw_nodes(cluster) as found:
-        for node in found.values():
-            await node.is_in(SERVING, within_s=60)
+        await wait_until_all_serve(found)
         with contextlib.suppress(DatabaseExists):
             leader = found[await leader_of(found)]
             await typed(leader.databases.Create(database_pb2.CreateDatabaseRequest(name="d"), timeout=30))

@@ -17,7 +17,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import record_pb2
 from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.raw import RawNode, typed
 
@@ -27,7 +27,7 @@ ROUNDS = 3
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path) as running, running.client() as client:
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as running, running.client() as client:
         client.create_database(SHOP)
         client.alter_schema(SHOP, [SchemaChange(create_class=ClassDefinition(name="Order"))])
         yield running
@@ -50,14 +50,18 @@ def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
 
 
 def test_read_after_lost_response_shows_final_outcome(cluster: Cluster) -> None:
-    with Client(cluster.addresses) as client, ThreadPoolExecutor(1) as other:
+    with Client(cluster.addresses, timeout_s=30) as client, ThreadPoolExecutor(1) as other:
         client.write(SHOP, [create({"n": 0}, class_name="Order")])
         unknown = 0
         for number in range(1, ROUNDS + 1):
             leader = cluster.nodes[cluster.leader()]
+            session = client._async_client._writes._session
+            assert session is not None
+            older_sequence = session._next_sequence
             leader.pause()
             # An older write stays open, so that the cluster has to keep what it knows of the numbers after it.
             older = other.submit(client.write, SHOP, [create({"n": -number}, class_name="Order")], timeout_s=30)
+            until(lambda: session._next_sequence > older_sequence, 10, "the older write has its number", 0.001)  # noqa: B023
             operations = [create({"n": number}, class_name="Order")]
             try:
                 client.write(SHOP, operations, timeout_s=0.5)
@@ -65,8 +69,6 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster) -> None:
                 unknown += isinstance(error, OutcomeUnknown)
             finally:
                 leader.resume()
-            session = client._async_client._writes._session
-            assert session is not None
             request = record_pb2.WriteRequest(
                 database=SHOP,
                 operations=operations,

@@ -14,14 +14,14 @@ from quiesce import Client, errors
 from quiesce.errors import NodeRemoved
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from tests.scenarios.cli import Answer, quiesce, refused
-from tests.scenarios.cluster import Cluster, free_ports
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.daemon import until
 from tests.scenarios.people import contents, make_database
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), spare=2) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), spare=2, node_options=STABLE_LEADER) as running:
         yield running
 
 

@@ -10,34 +10,35 @@ from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster, free_ports
+from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.daemon import until
 from tests.scenarios.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
 
-EVERY = policy_pb2.Schedule(every_ms=3_600_000)
+# No run is due during the test.
+YEARLY = policy_pb2.Schedule(cron="@yearly")
 
 
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
-    with Cluster(tmp_path, metrics=True, repositories=["offsite"]) as cluster:
+    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
         with Policies(cluster.coordinator_address) as policies:
             policies.create(
                 policy_pb2.PolicySpec(
-                    name="hourly",
-                    schedule=EVERY,
-                    drill=policy_pb2.Drill(schedule=EVERY),
+                    name="yearly",
+                    schedule=YEARLY,
+                    drill=policy_pb2.Drill(schedule=YEARLY),
                     copy_to=["offsite"],
                 )
             )
-            until(lambda: value(coordinator, "policy_failures", "hourly") == 0, 30, "the policy among the metrics")
+            until(lambda: value(coordinator, "policy_failures", "yearly") == 0, 30, "the policy among the metrics")
             until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
             # The age of the policy itself: a new one raises no alert.
-            assert math.isfinite(value(coordinator, "policy_success_age_seconds", "hourly"))
-            policies.run("hourly")
-            until(lambda: policies.get("hourly").last_success_ms, 60, "a run")
+            assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
+            policies.run("yearly")
+            until(lambda: policies.get("yearly").last_success_ms, 60, "a run")
         until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
         shown = scrape(coordinator)
-        assert math.isfinite(shown["policy_verified_age_seconds"]["hourly"])
+        assert math.isfinite(shown["policy_verified_age_seconds"]["yearly"])
         assert shown["node_diverged"] == {"1": 0, "2": 0, "3": 0}
         assert shown["jobs"]["succeeded"] == 1
 
@@ -69,7 +70,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         for daemon in cluster.nodes.values():
             daemon.kill()
         until(lambda: value(coordinator, "cluster_reachable") == 0, 40, "the lost cluster among the metrics")
-        assert value(coordinator, "policy_success_age_seconds", "hourly") < 120, "what was known stays known"
+        assert value(coordinator, "policy_success_age_seconds", "yearly") < 120, "what was known stays known"
 
 
 def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:

@@ -27,8 +27,8 @@ from quiesce.errors import (
 from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
-from tests.scenarios.cluster import Cluster
-from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
+from tests.scenarios.raw import collected, leader_of, raw_nodes, read_to_end, refusal, soon, typed, wait_until_all_serve
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
 OUT = (node_pb2.SERVING_STATE_DRAINING, DRAINED)
@@ -36,7 +36,7 @@ OUT = (node_pb2.SERVING_STATE_DRAINING, DRAINED)
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = Cluster(tmp_path_factory.mktemp("nodes"))
+    cluster = Cluster(tmp_path_factory.mktemp("nodes"), node_options=STABLE_LEADER)
     try:
         yield cluster
     finally:
@@ -47,8 +47,7 @@ def cluster(tmp_path_factory):
 async def nodes(cluster):
     """All nodes, serving. Nodes that an earlier test has killed start again."""
     async with raw_nodes(cluster) as found:
-        for node in found.values():
-            await node.is_in(SERVING, within_s=30)
+        await wait_until_all_serve(found)
         yield found
 
 
@@ -74,7 +73,7 @@ async def get(node, name, ids, **metadata):
     return [record.body for record in answer.records]
 
 
-def drain(node_id, ttl_ms=20_000):
+def drain(node_id, ttl_ms=30_000):
     return node_pb2.DrainRequest(node_id=node_id, owner="test", reason="a test", ttl_ms=ttl_ms)
 
 
@@ -216,10 +215,10 @@ async def test_unrenewed_lease_expires_without_writes(nodes):
     out = next(node for node_id, node in nodes.items() if node_id != leader_id)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
     began = time.monotonic()
-    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=2_000), timeout=10))
+    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=5_000), timeout=10))
     await out.is_in(*OUT)
     await out.is_in(SERVING)
-    assert time.monotonic() - began > 1.5
+    assert time.monotonic() - began > 4.5
 
 
 @pytest.mark.long
@@ -267,7 +266,7 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
 async def test_a_node_killed_while_it_is_drained_returns_to_service_by_itself(nodes, cluster):
     leader_id = await leader_of(nodes)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
-    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=8_000), timeout=10))
+    await typed(nodes[leader_id].node.Drain(drain(out_id, ttl_ms=12_000), timeout=10))
     await nodes[out_id].is_in(DRAINED)
     cluster.nodes[out_id].kill()
     cluster.nodes[out_id].start()
@@ -304,7 +303,7 @@ async def test_kill_of_the_leader_under_load_loses_nothing_acknowledged(nodes, c
     cluster.nodes[leader_id].kill()
     await asyncio.gather(*writers)
     rest = {node_id: node for node_id, node in nodes.items() if node_id != leader_id}
-    successor = rest[await leader_of(rest, within_s=5)]
+    successor = rest[await leader_of(rest)]
     await put(successor, "killed", b"after")
     for node in rest.values():
         bodies = await get(node, "killed", [ids[0] for ids, _ in acknowledged])

@@ -112,9 +112,10 @@ def test_systemd_is_notified_of_start_progress_and_stop(start, tmp_path, monkeyp
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(20)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        monkeypatch.setenv("WATCHDOG_USEC", "300000")
+        # The socket holds only ten messages, so they must be rare.
+        monkeypatch.setenv("WATCHDOG_USEC", "1500000")
         daemon = start(alone=True)
-        assert [systemd.recv(99) for _ in range(4)] == [b"READY=1", *[b"WATCHDOG=1"] * 3]
+        assert [systemd.recv(99) for _ in range(3)] == [b"READY=1", *[b"WATCHDOG=1"] * 2]
         # Its threads stop, and no timer goes on without them.
         assert daemon.stop() == 0
         systemd.settimeout(0)

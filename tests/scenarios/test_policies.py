@@ -13,7 +13,7 @@ from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, U
 from quiesce.v1 import backup_pb2
 from quiesce_core.repository import open_repository
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import contents, make_database
 
@@ -24,7 +24,7 @@ PEOPLE = 2_000
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, coordinator_options={"lease": "3s"}, repositories=["fresh", "offsite"]) as running,
+        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh", "offsite"]) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)

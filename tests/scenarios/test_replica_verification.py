@@ -19,8 +19,9 @@ from quiesce.v1 import node_pb2, verify_pb2
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
+from tests.scenarios.backup import wait_until_drainable
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.metrics import value
 from tests.scenarios.people import DATABASE, contents, make_database, person, write_people
@@ -31,7 +32,7 @@ PEOPLE = 3_000
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), metrics=True) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), metrics=True, node_options=STABLE_LEADER) as running:
         yield running
 
 
@@ -88,6 +89,13 @@ def refuses_reads(cluster: Cluster, node: int) -> bool:
     return list(status.diverged_nodes) == [node]
 
 
+def reconnect_coordinator(cluster: Cluster) -> None:
+    """Restart the coordinator. Otherwise it may connect to a restarted node only after the next backup has begun."""
+    cluster.coordinator.stop()
+    cluster.coordinator.start()
+    cluster.wait_for_coordinators()
+
+
 def touch(cluster: Cluster, rid: RID, seen: int) -> None:
     """Change another record of the same page, so that the next backup reads it."""
     with cluster.client() as client:
@@ -136,6 +144,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     with cluster.client() as client:
         people = make_database(client, PEOPLE)
         database_id = client.database(DATABASE).id
+    wait_until_drainable(cluster)
     answer, first = backup(cluster)
     assert answer.code == 0, answer.error
     repository = open_repository(str(cluster.repository))
@@ -148,6 +157,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     chosen = next(node for node in cluster.followers() if node != first["node_id"])
     flip_silently(cluster, chosen, database_id, people[7])
     cluster.wait_until_serving()
+    wait_until_drainable(cluster)
     touch(cluster, people[8], 1)
     preview = asked(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
@@ -173,6 +183,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     assert not any(b"Qerson" in body for _, body in right.values())
 
     # Each backup reports it again, and drains no further replica.
+    reconnect_coordinator(cluster)
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
     assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
@@ -191,6 +202,7 @@ def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(cluster: 
     # The byte is as it was: the node attests the same as the others, and all is well.
     flip_silently(cluster, chosen, database_id, people[7])
     until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
+    reconnect_coordinator(cluster)
     touch(cluster, people[8], 4)
     answer, _ = backup(cluster)
     assert answer.code == 0, answer.error

@@ -20,7 +20,7 @@ from quiesce_core.repository import open_repository, storage, verify_snapshot
 from quiesce_core.repository.removal import list_active_pins
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, contents, make_database, person
 
@@ -30,7 +30,7 @@ PEOPLE = 2_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    with Cluster(directory) as running, running.client() as client:
+    with Cluster(directory, node_options=STABLE_LEADER) as running, running.client() as client:
         make_database(client, PEOPLE)
         yield running
 
@@ -74,8 +74,8 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     assert any("before the change" in reason for reason in explained["reasons"])
     assert "last 2 of 2" in command(cluster, "snapshots", "why", kept[1]).output
     assert open_repository(cluster.repository).read_manifest(first).manual_run
-    shown = command(cluster, "policies", "show", "nightly").output
-    assert shown.count("deleted: no rule keeps it") == 2
+    show = ("policies", "show", "nightly")
+    until(lambda: command(cluster, *show).output.count("deleted: no rule keeps it") == 2, 10, "two deletions are shown")
 
     command(cluster, "snapshots", "delete", first, "--force", "--yes", failure=SnapshotPinned)
     command(cluster, "snapshots", "unpin", first)

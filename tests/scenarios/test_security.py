@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,6 +16,7 @@ from quiesce import Client, create
 from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticated, QuiesceError, TooManyLogIns
 from quiesce.rpc import tls
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
+from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_core.server.access import get_required_right
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.generate_docs import list_methods
@@ -94,11 +95,16 @@ def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
 
 
 def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
+    def has_creation(entries: Iterable[AuditEntry]) -> bool:
+        return any(entry.call == "Databases/Create" and entry.subject["name"] == "shop" for entry in entries)
+
     with cluster.client() as client:
         client.create_database("shop")
         client.create_class("shop", "Person")
         client.users.create("web", roles=[ROLE_READER], databases=["shop"])
         token = client.users.create_token("web", description="a test").token
+        # A node sends its entries to the log in the background.
+        until(lambda: has_creation(client.audit.list_entries()), 10, "the audit log has the new database")
     for node in cluster.nodes.values():
         node.kill()
         node.start()
@@ -107,7 +113,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
         # The audit log survives too.
         entries, silent = client.audit.verify()
         assert not silent
-        assert "Databases/Create" in {entry.call for entry in entries if entry.subject["name"] == "shop"}
+        assert has_creation(entries)
     with Client(cluster.addresses, token=token) as web:
         assert list(web.scan("shop", class_name="Person")) == []
         with pytest.raises(NotAllowed, match="write"):

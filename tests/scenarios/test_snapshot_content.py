@@ -14,7 +14,7 @@ from quiesce.records import create, update
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, contents, person, write_people
 
@@ -30,7 +30,9 @@ def backup(cluster: Cluster, node_id: int = 0, repository: str = "") -> Snapshot
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), repositories=["elsewhere", "for-1", "for-3"]) as running:
+    with Cluster(
+        tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER, repositories=["elsewhere", "for-1", "for-3"]
+    ) as running:
         yield running
 
 
@@ -85,6 +87,7 @@ def test_restore_matches_log_position_and_refuses_damaged_snapshot(
         restored.coordinator.arguments[-1] = str(repository)
         restored.coordinator.start()
         coordinator = ("--coordinator", restored.coordinator_address)
+        restored.wait_until_awaiting_restore()
         until(lambda: quiesce("snapshots", *coordinator).code == 0, 10, "a coordinator that answers")
         members = [word for node, address in restored.members.items() for word in ("--member", f"{node}={address}")]
         if nodes == 1:

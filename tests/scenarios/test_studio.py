@@ -127,6 +127,7 @@ def page(browser: Browser, studio_address: str) -> Iterator[Page]:
 def status(browser: Browser, address: str) -> Iterator[Page]:
     """The status page after the log-in. Errors in its console and requests to other hosts fail the test."""
     page = browser.new_page(viewport={"width": 1280, "height": 820})
+    page.set_default_timeout(PAGE_MS)
     troubles: list[str] = []
     page.on("console", lambda message: troubles.append(message.text) if message.type in ("error", "warning") else None)
     page.on("pageerror", lambda error: troubles.append(str(error)))
@@ -153,7 +154,7 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
 
     with cluster.backups() as backups, cluster.client() as client:
         first = list(backups.create())[-1].job
-        job = next(backups.create(rate_limit=100)).job
+        job = next(backups.create(rate_limit=10)).job
         until(lambda: backups.get(job.id).step == "snapshot", 30, "the backup reads a drained replica")
         client.command("shop", "CREATE CLASS Visit")
         for number in range(5):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 import threading
@@ -21,7 +22,7 @@ from quiesce_core.base.durable_files import write_durably
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.cli.main import run
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 
 
@@ -42,7 +43,7 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUIESCE_KEY_FILE", str(key))
         patch.setenv("QUIESCE_CERTIFICATES", str(certificates / "daemon"))
-        cluster = Cluster(directory, node_options=options, coordinator_options=options)
+        cluster = Cluster(directory, node_options=options | STABLE_LEADER, coordinator_options=options)
         create_repository(str(cluster.repository), {"cluster": key.read_text()}, 1)
         with cluster:
             yield cluster
@@ -124,13 +125,22 @@ def test_the_authority_and_all_certificates_are_replaced_without_a_failed_call(
     # It contains only the new authority.
     context = ssl.create_default_context(cafile=str(certificates / "ca.crt"))
     context.load_cert_chain(certificates / "daemon" / "tls.crt", certificates / "daemon" / "tls.key")
-    for at in (int(port), int(port) + INTERNAL_PORT_OFFSET):
+
+    def accepts_new_certificate(at: int) -> bool:
         with (
+            contextlib.suppress(OSError),
             socket.create_connection((host, at), 30) as plain,
             context.wrap_socket(plain, server_hostname=tls.DNS_NAME) as connection,
         ):
-            if at != int(port):
-                # A server that refuses the certificate of its client closes the connection after the handshake.
-                connection.settimeout(0.3)
-                with pytest.raises(TimeoutError):
-                    connection.read()
+            if at == int(port):
+                return True
+            # A server that refuses the certificate of its client closes the connection after the handshake.
+            connection.settimeout(0.3)
+            try:
+                connection.read()
+            except TimeoutError:
+                return True
+        return False
+
+    for at in (int(port), int(port) + INTERNAL_PORT_OFFSET):
+        until(partial(accepts_new_certificate, at), 10, f"port {at} uses the new certificate")

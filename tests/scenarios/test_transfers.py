@@ -25,7 +25,7 @@ from quiesce.errors import (
 from quiesce_core.orientdb import survey_export
 from tests.paths import ROOT
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import Daemon, until
 
 WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
@@ -36,7 +36,7 @@ LIMIT = 40 << 20
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"transfer-directory": str(directory / "transfers"), "transfer-limit": str(LIMIT), "transfers": "2"}
-    with Cluster(directory, coordinator_options=options) as running:
+    with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:
         yield running
 
 
