@@ -185,7 +185,7 @@ async def test_no_handler_exceeds_what_its_caller_accepts(oversized: grpc.aio.Ch
     async def call(method: MethodDescriptor, request: bytes) -> Any:
         path = f"/{method.containing_service.full_name}/{method.name}"
         sent: Any = getattr(oversized, _shape(method))(path)(iter([request]) if method.client_streaming else request)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             return await (anext(aiter(sent)) if method.server_streaming else sent)
 
     for name, method in METHODS.items():

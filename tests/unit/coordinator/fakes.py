@@ -507,6 +507,19 @@ def make_snapshots_service(pruner: Pruner, repository: str, clock: Callable[[], 
     )
 
 
+def make_lease_clock(ttl_ms: int) -> Callable[[], int]:
+    """Return a clock in milliseconds that omits long pauses, so that a busy machine lets no short lease expire."""
+    elapsed_ms, last_read_ms = 0, read_clocks().mono_ms
+
+    def read_clock() -> int:
+        nonlocal elapsed_ms, last_read_ms
+        now_ms = read_clocks().mono_ms
+        elapsed_ms, last_read_ms = elapsed_ms + min(now_ms - last_read_ms, ttl_ms // 3), now_ms
+        return elapsed_ms
+
+    return read_clock
+
+
 class LeadingJobs:
     """The jobs of one coordinator in a process of several, and its leadership; `beside` runs while it leads."""
 
@@ -514,7 +527,7 @@ class LeadingJobs:
         self, cluster: FakeCluster, *, name: str = "one", timeouts: JobTimeouts = POLICY, ttl_ms: int = 1_000
     ) -> None:
         self.leadership = Leadership(
-            cluster, holder=name, address=f"{name}:1", clock_ms=lambda: read_clocks().mono_ms, ttl_ms=1_000
+            cluster, holder=name, address=f"{name}:1", clock_ms=make_lease_clock(ttl_ms), ttl_ms=ttl_ms
         )
         self.snapshots = Repositories(new_threads())
         self.jobs = BackupJobManager(

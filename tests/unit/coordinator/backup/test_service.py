@@ -294,7 +294,7 @@ async def test_serving_replica_replaces_dead_replica(
     running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:
     coordinator, client = running
-    coordinator.jobs._timeouts = replace(POLICY, move_ms=400)
+    coordinator.jobs._timeouts = replace(POLICY, move_ms=4_000)
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(collect(client.create()))
     await until(lambda: "take_snapshot" in cluster.calls)

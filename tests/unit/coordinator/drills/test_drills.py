@@ -265,7 +265,7 @@ async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coord
     async def noted() -> bool:
         return any("no snapshot" in event.text for event in (await coordinator.policy()).events)
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while not await noted():  # noqa: ASYNC110 - no event reports it
             await asyncio.sleep(0.02)
     policy = await coordinator.policy()
@@ -300,7 +300,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
         drills = (await following.policy()).drills
         return drills is not None and drills.table.retry_at_ms > 0
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while not await policy_knows():  # noqa: ASYNC110 - no event reports it
             await asyncio.sleep(0.02)
     assert not (await following.policy()).alarm

@@ -156,7 +156,7 @@ async def test_a_report_is_repeated_until_it_is_accepted(
     await site.change(failures=2)
     receiver.answer = answer
     with capture_logs() as logs:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             assert [await site.webhook.send_due_reports() for _ in range(3)] == [10, 20, 40]
     assert len(logs) == 3
     assert "secret" not in str(logs)

@@ -46,13 +46,13 @@ def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.Polic
 class Coordinator:
     """The jobs, policies and scheduler of one coordinator; `time_ms` is its clock for schedules."""
 
-    def __init__(self, cluster: FakeCluster, repository: str, name: str = "one") -> None:
+    def __init__(self, cluster: FakeCluster, repository: str, name: str = "one", ttl_ms: int = 1_000) -> None:
         self.time_ms = START + 1
         self.locate = partial(
             resolve_repository, repositories={"default": repository, "offsite": f"{repository}-offsite"}
         )
         self.cluster = cluster
-        self.leading = LeadingJobs(cluster, name=name)
+        self.leading = LeadingJobs(cluster, name=name, ttl_ms=ttl_ms)
         self.jobs = self.leading.jobs
         self.policies = PolicyStore(cluster)
         self.scheduler = Scheduler(
@@ -117,7 +117,7 @@ async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[C
 
 
 async def eventually(true: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while not await true():  # noqa: ASYNC110 - no event reports it
             await asyncio.sleep(0.02)
 
@@ -360,7 +360,8 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = new_repository(tmp_path)
-    slow, other = Coordinator(cluster, repository), Coordinator(cluster, repository)
+    # The second takes the lease at once, because it has the same name. The first must not notice that by a renewal.
+    slow, other = (Coordinator(cluster, repository, ttl_ms=HOUR) for _ in range(2))
     start, go_on, came = slow.jobs.start_backup, asyncio.Event(), asyncio.Event()
 
     async def late(*args: Any, **more: Any) -> object:

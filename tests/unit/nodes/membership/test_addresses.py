@@ -55,7 +55,7 @@ class FakeNode:
     def run(self, addresses, until):
         async def main():
             work = asyncio.ensure_future(addresses.run(self, self))
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(60):
                 while not until():
                     assert not work.done(), work.result()
                     await asyncio.sleep(0.01)

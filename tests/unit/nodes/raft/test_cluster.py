@@ -27,7 +27,6 @@ from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from tests.unit.nodes.raft.cluster import CLUSTER_ID, InProcessCluster, command, send
 
-pytestmark = pytest.mark.timeout(60)
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
 

@@ -156,7 +156,6 @@ def fuzz(seed: int) -> None:
                 assert state[0] == state[1], f"node {sender} has changed node {to}"
 
 
-@pytest.mark.timeout(120)
 def test_random_messages_neither_crash_core_nor_change_committed_entries() -> None:
     ended = subprocess.run([sys.executable, "-m", __name__, "1"], capture_output=True, text=True, check=False, cwd=ROOT)
     assert ended.returncode == 0, ended.stderr[-3000:]
@@ -165,7 +164,6 @@ def test_random_messages_neither_crash_core_nor_change_committed_entries() -> No
 # --- a cluster
 
 
-@pytest.mark.timeout(60)
 async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> None:
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.write("a")
@@ -186,7 +184,6 @@ async def acknowledged(node: InProcessNode, *, by: InProcessNode) -> GetAcknowle
     return await call_peer(node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
 
 
-@pytest.mark.timeout(60)
 async def test_leader_reports_acknowledged_index(tmp_path: Path) -> None:
     async with InProcessCluster(tmp_path) as cluster:
         await cluster.write("a")

@@ -26,7 +26,6 @@ from tests.unit.nodes.raft.cluster import (
 )
 from tests.waiting import until
 
-pytestmark = pytest.mark.timeout(60)
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
 
 

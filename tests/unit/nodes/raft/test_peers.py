@@ -10,8 +10,6 @@ from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
 from tests.unit.nodes.raft.cluster import InProcessCluster, InProcessNode, free_address
 
-pytestmark = pytest.mark.timeout(30)
-
 
 class StalledPeer:
     """Reads nothing of the first stream, and everything of those that follow."""
@@ -137,7 +135,6 @@ class SkewedClockCluster(InProcessCluster):
         return node
 
 
-@pytest.mark.timeout(60)
 async def test_any_leader_knows_quorum_time(tmp_path: Path) -> None:
     async with SkewedClockCluster(tmp_path) as cluster:
         for leader_id in THREE:

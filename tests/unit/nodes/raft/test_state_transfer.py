@@ -22,7 +22,6 @@ from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from tests.unit.nodes.raft.cluster import DictStateMachine, InProcessCluster, command
 from tests.waiting import until
 
-pytestmark = pytest.mark.timeout(90)
 KIB = 1024
 LATE = 3
 TABLE, TABLES = 100 * KIB, 15

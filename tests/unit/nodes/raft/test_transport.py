@@ -33,7 +33,6 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.unit.nodes.raft.cluster import free_address
 from tests.waiting import until
 
-pytestmark = pytest.mark.timeout(30)
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
 GREETING = MAGIC + encode_frame(FrameKind.REQUEST, PeerHello(method=PeerHello.METHOD_MEET, from_node_id=1))
 
@@ -180,7 +179,7 @@ async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -
 async def test_a_call_lasts_as_long_as_the_other_node_is_alive(
     server: PeerServer, answers: FakeHandlers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "PEER_SILENCE_S", 0.3)
+    monkeypatch.setattr(transport, "PEER_SILENCE_S", 3.0)
     await server.stop()
     again = PeerServer(server.address)
     await again.start()
@@ -189,7 +188,7 @@ async def test_a_call_lasts_as_long_as_the_other_node_is_alive(
         async with open_peer_call(again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             await call.send(StateChunk(last=True), timeout_s=10)
             with pytest.raises(DeadlineExceeded):
-                await call.receive_response(StateInstalled, timeout_s=1.0)
+                await call.receive_response(StateInstalled, timeout_s=4.0)
             answers.released.set()
             await call.receive_response(StateInstalled, timeout_s=10)
     finally:

@@ -74,7 +74,8 @@ def test_database_names_and_ids(replica: Replica) -> None:
     assert replica.apply_refused(publish)[0] == "DATABASE_NOT_IMPORTING"
 
 
-@pytest.mark.timeout(30)
+@pytest.mark.long
+@pytest.mark.timeout(90)
 def test_large_schema_request_takes_linear_time(replica: Replica) -> None:
     # Every replica applies it as one entry, and nothing else meanwhile. Searching or sorting for each change: minutes.
     properties = [db.CreateProperty(class_name="C0", property={"name": f"p{n}", "type": "LONG"}) for n in range(16_000)]

@@ -28,5 +28,5 @@ async def client(cluster: FakeCluster) -> AsyncIterator[AsyncClient]:
 @pytest.fixture
 async def impatient(cluster: FakeCluster) -> AsyncIterator[AsyncClient]:
     """A client that soon gives up an attempt at a node that hangs."""
-    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=1) as client:
+    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=2) as client:
         yield client

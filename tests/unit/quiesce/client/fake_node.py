@@ -205,7 +205,10 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
             return record_pb2.CombineResponse(parts=[answer])
 
         kinds = [(place, one.WhichOneof("request"), one) for place, one in enumerate(request.parts)]
-        for answer in asyncio.as_completed([part(place, kind, getattr(one, kind)) for place, kind, one in kinds]):
+        tasks = [asyncio.create_task(part(place, kind, getattr(one, kind))) for place, kind, one in kinds]
+        # Parts continue after the call has broken. Without this, their errors are logged during a later test.
+        asyncio.gather(*tasks, return_exceptions=True)
+        for answer in asyncio.as_completed(tasks):
             found = await answer
             if self._node.dropped:
                 self._node.dropped -= 1

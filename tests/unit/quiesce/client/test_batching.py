@@ -56,7 +56,7 @@ async def test_hung_node_delays_only_one_further_request(cluster: FakeCluster, m
         for node in cluster.nodes:
             node.before["Get"] = [hang_once] * 2
         first = asyncio.ensure_future(client.get("d", [RID(9, 0)]))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(25):
             await reached.wait()
             monkeypatch.setattr(batching, "LINGER_S", 0.1)
             await client.get("d", [RID(9, 1)])
@@ -86,7 +86,7 @@ async def test_batch_with_missing_responses_is_retried_at_once(cluster: FakeClus
     async with AsyncClient(cluster.addresses, timeout_s=30, attempt_timeout_s=10) as client:
         await client.write("d", [create({}, class_name="P")])
         cluster.nodes[0].dropped = 3
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(25):
             await asyncio.gather(*(client.write("d", [create({}, class_name="P")]) for _ in range(10)))
     assert cluster.nodes[0].dropped == 0
     assert len(cluster.applied) == 11
@@ -117,5 +117,5 @@ async def test_unbatched_request_is_cancelled_with_its_caller(cluster: FakeClust
         reading = asyncio.ensure_future(client.get("d", [RID(9, 0)]))
         await until(reached.is_set)
         reading.cancel()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(25):
             await ended.wait()

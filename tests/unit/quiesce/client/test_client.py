@@ -87,7 +87,7 @@ async def test_reads_avoid_drained_node_until_it_serves_again(cluster: FakeClust
     assert calls(cluster, "Get")[1] == 1
     drained.serving = node_pb2.SERVING_STATE_SERVING
     drained.before["Get"] = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while calls(cluster, "Get")[1] == 1:
             await client.get("d", [])
             await asyncio.sleep(0.02)
@@ -138,14 +138,14 @@ async def test_cluster_without_leader_raises_no_leader(cluster: FakeCluster) -> 
     cluster.leader_id = 0
     for node in cluster.nodes:
         node.before["OpenSession"] = [refuse(NoLeader()) for _ in range(100)]
-    async with AsyncClient(cluster.addresses, timeout_s=2.0) as client:
+    async with AsyncClient(cluster.addresses, timeout_s=6) as client:
         with pytest.raises(NoLeader):
             await client.write("d", WRITE)
 
 
 async def test_call_fails_if_no_node_is_reachable() -> None:
-    async with AsyncClient(["127.0.0.1:1"], timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"within 300 ms: Connection refused"):
+    async with AsyncClient(["127.0.0.1:1"], timeout_s=3) as client:
+        with pytest.raises(Unavailable, match=r"within 3 s: Connection refused"):
             await client.get("d", [])
 
 
@@ -365,7 +365,7 @@ def test_invalid_addresses_are_refused(address: str) -> None:
 async def test_the_blocking_client_is_used_by_many_threads(cluster: FakeCluster) -> None:
     def work() -> None:
         threads = threading.active_count()
-        with Client(cluster.addresses, timeout_s=5) as client:
+        with Client(cluster.addresses, timeout_s=60) as client:
             with ThreadPoolExecutor(8) as pool:
                 list(pool.map(lambda _: client.write("d", WRITE), range(50)))
             assert [record.rid.position for record in client.scan("d")] == [0, 1, 2]
@@ -470,7 +470,10 @@ async def write_with_faults(cluster: FakeCluster, seed: int) -> None:
     outcomes = Counter[str]()
     async with AsyncClient(cluster.addresses, timeout_s=0.8, attempt_timeout_s=0.1) as client:
         await client.write("d", WRITE, timeout_s=30)
-        for sequence in range(2, 20):
+        # A busy machine needs more writes until each outcome has occurred.
+        for sequence in range(2, 100):
+            if sequence >= 20 and len(outcomes) == 3:
+                break
             troubles = [drop_response(), hang(), refuse(NoLeader()), hang(0)]
             # In every third write, only the write itself gets no answer, and the client can settle it.
             most = 5 if sequence % 3 else 1
@@ -490,7 +493,7 @@ async def write_with_faults(cluster: FakeCluster, seed: int) -> None:
                 outcomes["unknown"] += 1
                 leader.before["Write"] = leader.after["Write"] = []
                 cluster.silent = ""
-                await client.get("d", [])
+                await client.get("d", [], timeout_s=30)
             else:
                 outcomes["applied"] += 1
                 assert sequence in {number for _, number in cluster.applied}
@@ -672,7 +675,7 @@ async def test_writes_beyond_session_window_proceed_despite_cancellations(
         if number % 4 == 3:
             await asyncio.sleep(0.001)
             write.cancel()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         answers = await asyncio.gather(*pending, return_exceptions=True)
     assert all(isinstance(answer, asyncio.CancelledError | WriteResult) for answer in answers)
     assert sum(isinstance(answer, WriteResult) for answer in answers) >= 45

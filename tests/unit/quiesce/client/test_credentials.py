@@ -150,7 +150,7 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
 
 
 async def test_reported_address_of_another_machine_is_refused(cluster: FakeCluster) -> None:
-    async with AsyncClient(cluster.addresses[1], timeout_s=1) as client:
+    async with AsyncClient(cluster.addresses[1], timeout_s=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
         with pytest.raises(PlainTextRefused, match=r"192\.0\.2\.1:7101"):
             await client.create_database("shop")

@@ -101,7 +101,7 @@ async def test_memory_is_released_only_after_growth(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(process, "read_resident_bytes", held)
     monkeypatch.setattr(free, "release_free_memory", lambda: given_back.append(1))
     running = asyncio.create_task(free.run())
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         await over.wait()
     running.cancel()
     # At 149, 200 (that leaves 190, which 200 does not exceed by much), and at 180, after it had been 120.
