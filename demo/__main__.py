@@ -27,8 +27,8 @@ from quiesce.text import format_duration
 ROOT = Path(__file__).resolve().parent.parent
 WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 SETTLE_S = 6.0
-# How far the answers may be behind at the end of the backup. A shared machine can stand still for seconds.
-ANSWER_S = 3.0
+# How far the answers may be behind at the end of the backup. A shared machine can stand still for a moment.
+ANSWER_S = 1.0
 COLUMNS = 60
 BARS, ASCII_BARS = "▁▂▃▄▅▆▇█", "_.:-=+*#"
 
@@ -110,7 +110,7 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
     claims.check(
         "the paced load was served at its full rate",
         served > 0.95 * rate,
-        f"{served:,.0f}/s answered of {rate:,.0f}/s asked",
+        f"{served:,.0f}/s answered of {rate:,.0f}/s asked, until {ANSWER_S:g} s after the backup",
     )
 
 
