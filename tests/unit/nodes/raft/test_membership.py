@@ -81,6 +81,8 @@ async def test_cluster_grows_and_shrinks_during_writes(tmp_path):
             await cluster.stop(old)
         stop.set()
         await writer
+        # This also commits the last write with an unknown outcome.
+        await cluster.write("settled")
         await wait_for_configuration(cluster, [5])
         assert removed_at(cluster.nodes[5]) == [1, 2, 3, 4]
         taken = cluster.nodes[5].state.values

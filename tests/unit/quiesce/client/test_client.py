@@ -468,13 +468,20 @@ async def write_with_faults(cluster: FakeCluster, seed: int) -> None:
     """Write while answers are lost, and check that each outcome is what the client says."""
     rng, leader = Random(seed), cluster.nodes[0]
     outcomes = Counter[str]()
+
+    async def refuse_attempt() -> None:
+        # `calls` keeps only the attempts that may have an effect.
+        leader.calls.remove("Write")
+        raise NoLeader
+
     async with AsyncClient(cluster.addresses, timeout_s=0.8, attempt_timeout_s=0.1) as client:
         await client.write("d", WRITE, timeout_s=30)
         # A busy machine needs more writes until each outcome has occurred.
         for sequence in range(2, 100):
             if sequence >= 20 and len(outcomes) == 3:
                 break
-            troubles = [drop_response(), hang(), refuse(NoLeader()), hang(0)]
+            troubles = [drop_response(), hang(), refuse_attempt, hang(0)]
+            leader.calls.clear()
             # In every third write, only the write itself gets no answer, and the client can settle it.
             most = 5 if sequence % 3 else 1
             leader.before["Write"] = rng.choices(troubles, k=rng.randrange(most))
@@ -484,10 +491,11 @@ async def write_with_faults(cluster: FakeCluster, seed: int) -> None:
                 await client.write("d", WRITE)
             except NotApplied:
                 outcomes["not applied"] += 1
-                # A copy that was on its way comes too late.
                 leader.before["Write"] = leader.after["Write"] = []
                 cluster.silent = ""
-                assert cluster.write(delayed(client, sequence)).written == []
+                # A copy that was on its way comes too late. There is no such copy if all attempts were refused.
+                if "Write" in leader.calls:
+                    assert cluster.write(delayed(client, sequence)).written == []
                 assert sequence not in {number for _, number in cluster.applied}
             except OutcomeUnknown:
                 outcomes["unknown"] += 1

@@ -321,6 +321,7 @@ async def test_the_connection_with_most_late_requests_loses_one() -> None:
 async def test_call_is_refused_after_slot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "RECEIVE_SLOTS", 1)
     monkeypatch.setattr(admission, "SLOT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(admission, "LATE_AFTER_S", 60)
     async with ServerFixture() as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = send()
