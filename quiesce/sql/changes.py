@@ -21,6 +21,7 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document, create, delete, update
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import is_collection, to_rid
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.documents import build_new_document, build_updated_document
 from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile_expression
@@ -40,7 +41,6 @@ from quiesce.sql.syntax import (
     Truncate,
     Update,
 )
-from quiesce.sql.values import is_collection, to_rid
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import Operation
 

@@ -13,8 +13,8 @@ from typing import Any, Protocol
 from quiesce.errors import InvalidDocument, QuiesceError
 from quiesce.indexing import InvalidKeyValue, KeyField, decode_key
 from quiesce.records import RID, Long, Record
+from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.values import EPOCH, MILLISECOND
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
 from quiesce.v1.record_pb2 import Operation
 

@@ -2,29 +2,22 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
 import copy
 from collections.abc import Callable, Mapping
-from datetime import date
-from decimal import Decimal
 from typing import Any
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import (
     RID,
-    Byte,
     Document,
     EmbeddedSet,
-    Float,
     LinkBag,
     LinkList,
     LinkMap,
     LinkSet,
-    Long,
-    Short,
 )
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import SCALAR_TYPES, ValueType, convert, is_collection, to_rid, to_text
 from quiesce.sql.evaluation import EvaluationContext, compile_expression
 from quiesce.sql.graph import find_edge_fields
 from quiesce.sql.operators import apply_arithmetic
@@ -44,8 +37,7 @@ from quiesce.sql.syntax import (
     Subscript,
     UpdateAction,
 )
-from quiesce.sql.values import are_equal, is_collection, is_number, to_datetime, to_rid, to_text
-from quiesce.unicode import to_lower_case
+from quiesce.sql.values import are_equal
 from quiesce.v1.database_pb2 import PropertyDefinition
 
 
@@ -259,7 +251,7 @@ def convert_to_property_type(value: Any, class_name: str | None, name: str, cata
         return value
     try:
         return _convert_to_declared_type(value, declared)
-    except (ValueError, ArithmeticError, TypeError, binascii.Error):
+    except (ValueError, ArithmeticError, TypeError):
         raise UnfitValue(
             detail=f"`{to_text(value)[:100]}` cannot be converted to {declared.type}, "
             f"the type of property {class_name}.{name}"
@@ -290,45 +282,7 @@ def _convert_scalar(value: Any, type_name: str, linked_class: str) -> Any:
             raise TypeError
         class_name = {"@class": linked_class} if linked_class and "@class" not in value else {}
         return Document({**class_name, **value})
-    convert = _SCALAR_CONVERTERS.get(type_name)
-    return value if convert is None else convert(value)
-
-
-def _make_integer_converter(integer_type: type[int], bits: int) -> Callable[[Any], int]:
-    def to_integer(value: Any) -> int:
-        number = int(value) if is_number(value) else int(to_text(value).strip())
-        if not -(1 << bits - 1) <= number < 1 << bits - 1:
-            raise ValueError(number)
-        return integer_type(number)
-
-    return to_integer
-
-
-def _require_boolean(value: Any) -> bool:
-    if isinstance(value, bool):
-        return value
-    if is_number(value):
-        return bool(value != 0)
-    boolean = {"true": True, "false": False}.get(to_lower_case(to_text(value).strip()))
-    if boolean is None:
-        raise ValueError(value)
-    return boolean
-
-
-def _require_datetime(value: Any) -> Any:
-    timestamp = to_datetime(value)
-    if timestamp is None:
-        raise ValueError(value)
-    return timestamp
-
-
-def _require_date(value: Any) -> date:
-    day: date = _require_datetime(value).date()
-    return day
-
-
-def _require_bytes(value: Any) -> bytes:
-    return value if isinstance(value, bytes) else base64.b64decode(to_text(value), validate=True)
+    return convert(value, ValueType(type_name)) if type_name in SCALAR_TYPES else value
 
 
 def _require_rid(value: Any) -> RID:
@@ -347,21 +301,6 @@ def _to_embedded_set(items: list[Any]) -> Any:
     return unique if len({(type(item), item) for item in items}) == len(unique) else EmbeddedSet(items)
 
 
-_SCALAR_CONVERTERS: dict[str, Callable[[Any], Any]] = {
-    "BOOLEAN": _require_boolean,
-    "BYTE": _make_integer_converter(Byte, 8),
-    "SHORT": _make_integer_converter(Short, 16),
-    "INTEGER": _make_integer_converter(int, 32),
-    "LONG": _make_integer_converter(Long, 64),
-    "FLOAT": lambda value: Float(value if is_number(value) else to_text(value)),
-    "DOUBLE": lambda value: float(value if is_number(value) else to_text(value)),
-    "DECIMAL": lambda value: Decimal(to_text(value)),
-    "STRING": to_text,
-    "DATE": _require_date,
-    "DATETIME": _require_datetime,
-    "BINARY": _require_bytes,
-    "LINK": _require_rid,
-}
 _COLLECTION_CONVERTERS: dict[str, Callable[[list[Any]], Any]] = {
     "EMBEDDEDLIST": list,
     "EMBEDDEDSET": _to_embedded_set,

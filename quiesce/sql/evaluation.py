@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
-from quiesce.records import RID, Document
+from quiesce.records import RID, Document, Long
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, list_items, to_text, unwrap_column
 from quiesce.sql.functions import FUNCTIONS, METHODS
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.operators import COLLATED_OPERATORS, COMPARISONS, apply_arithmetic, negate_number
+from quiesce.sql.operators import COMPARISONS, SINGLE_VALUE_OPERATORS, apply_arithmetic, is_between, negate_number
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     CONDITIONS,
@@ -40,19 +41,11 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.sql.values import (
-    INTEGER,
-    LONG,
-    compare_values,
-    get_number_type,
-    is_collection,
-    is_number,
-    list_items,
-    to_text,
-)
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[Row], Any]
+# The smallest INTEGER and LONG. Without the sign, they need a wider type.
+_SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,13 +83,16 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
         case MethodCall(base, name, arguments):
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case Arithmetic(operator, left, right):
-            evaluate_left, evaluate_right = compile_expression(left, context), compile_expression(right, context)
+            compile_operand = compile_expression if operator == "||" else _compile_single_value
+            evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
             return lambda row: apply_arithmetic(operator, evaluate_left(row), evaluate_right(row))
+        case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
+            return lambda _: _SMALLEST_INTEGERS[magnitude]
         case Negative(operand):
-            evaluate_operand = compile_expression(operand, context)
+            evaluate_operand = _compile_single_value(operand, context)
             return lambda row: negate_number(evaluate_operand(row))
         case Subquery(select):
-            rows = [_subquery_row_to_value(row) for row in context.subqueries[select]]
+            rows = rows_to_value(context.subqueries[select])
             return lambda _: rows
         case Star():
             raise StatementNotSupported(what="* as a value", instead="")
@@ -115,12 +111,18 @@ def compile_condition(condition: Expression | None, context: EvaluationContext) 
 # --- values
 
 
-def _subquery_row_to_value(row: Row) -> Any:
-    """Convert a row of a subquery to a value: a record id, the value of a single column, or a map of all columns."""
-    if isinstance(row, RecordRow):
-        return row.rid
-    values = dict(row.items())
-    return next(iter(values.values())) if len(values) == 1 else values
+def rows_to_value(rows: Iterable[Row]) -> list[Any]:
+    """Return the rows of a query as a value: the id of each record, and a document for each row of columns."""
+    return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
+
+
+def _compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+    """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
+    if not isinstance(expression, Subquery):
+        return compile_expression(expression, context)
+    values = [unwrap_column(item) for item in rows_to_value(context.subqueries[expression.select])]
+    value = values if len(values) > 1 else next(iter(values), None)
+    return lambda _: value
 
 
 def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
@@ -149,7 +151,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
         items = list_items(value)
         context.links.get_all(item for item in items if isinstance(item, RID))
         return [get_member(item, name, context) for item in items]
-    return value.get(name) if isinstance(value, RecordRow | ComputedRow) else None
+    return None
 
 
 def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
@@ -168,18 +170,22 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
             ]
 
         return filter_items
-    evaluate_key = compile_expression(key, context)
+    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
+        raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
+    evaluate_key = _compile_single_value(key, context)
 
     def get_item(row: Row) -> Any:
         value, subscript = evaluate_base(row), evaluate_key(row)
-        if isinstance(value, Mapping):
-            return value.get(to_text(subscript))
-        if isinstance(value, RID) and isinstance(subscript, str):
-            return get_member(value, subscript, context)
-        if is_collection(value) and is_number(subscript):
-            items = list_items(value)
-            return items[int(subscript)] if 0 <= subscript < len(items) else None
-        return None
+        if isinstance(subscript, str):
+            member = get_member(value, subscript, context)
+            # As in OrientDB: a collection of one item gives its member, and not a list.
+            return member[0] if is_collection(value) and len(member) == 1 else member
+        if subscript is None or value is None:
+            return None
+        if not is_number(subscript) or get_type(value) in (ValueType.MAP, ValueType.BINARY):
+            raise UnfitValue(detail=f"a {get_type(value)} has no item `{to_text(subscript)[:100]}`")
+        items = list_items(value) if is_collection(value) else []
+        return items[int(subscript)] if -1 < subscript < len(items) else None
 
     return get_item
 
@@ -189,9 +195,7 @@ def item_matches(item: Any, predicate: Callable[[Row], bool], context: Evaluatio
     if isinstance(item, RID):
         record = context.links.get(item)
         return record is not None and predicate(record)
-    if isinstance(item, Mapping):
-        return predicate(ComputedRow(dict(item)))
-    return isinstance(item, RecordRow | ComputedRow) and predicate(item)
+    return isinstance(item, Mapping) and predicate(ComputedRow(dict(item)))
 
 
 def _compile_call(
@@ -201,7 +205,7 @@ def _compile_call(
     evaluators = [compile_expression(argument, context) for argument in arguments]
     graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
     if graph_function is not None:
-        start = base[0] if base else lambda row: row
+        start = base[0] if base else _get_current_record
         return lambda row: graph_function(
             start(row), [to_text(evaluate(row)) for evaluate in evaluators], context.links, context.catalog
         )
@@ -212,6 +216,11 @@ def _compile_call(
         raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(evaluators)} arguments")
     call, inputs = function.call, [*base, *evaluators]
     return lambda row: call(*[evaluate(row) for evaluate in inputs])
+
+
+def _get_current_record(row: Row) -> Any:
+    """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
+    return row if isinstance(row, RecordRow) else row.get("@rid")
 
 
 # --- conditions
@@ -234,11 +243,8 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
         case IsDefined(operand, negated):
             return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
-            return _compile_between(
-                compile_expression(operand, context),
-                compile_expression(low, context),
-                compile_expression(high, context),
-            )
+            evaluators = [_compile_single_value(part, context) for part in (operand, low, high)]
+            return lambda row: is_between(*[evaluate(row) for evaluate in evaluators])
         case ContainsWhere(operand, condition):
             evaluate, predicate = compile_expression(operand, context), compile_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
@@ -255,20 +261,6 @@ def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationC
     return lambda row: (evaluate(row) is not None) is not negated
 
 
-def _compile_between(evaluate_value: Evaluator, evaluate_low: Evaluator, evaluate_high: Evaluator) -> Evaluator:
-    def is_between(row: Row) -> bool:
-        value, minimum, maximum = evaluate_value(row), evaluate_low(row), evaluate_high(row)
-        if is_number(value) and get_number_type(value) in (INTEGER, LONG):
-            # OrientDB converts the bounds to integers, too.
-            minimum, maximum = (int(bound) if is_number(bound) else bound for bound in (minimum, maximum))
-        order_to_minimum, order_to_maximum = compare_values(value, minimum), compare_values(value, maximum)
-        return (
-            order_to_minimum is not None and order_to_maximum is not None and order_to_minimum >= 0 >= order_to_maximum
-        )
-
-    return is_between
-
-
 def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
@@ -280,12 +272,13 @@ def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: Eval
 
 def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
-    left, right = compile_expression(expression.left, context), compile_expression(expression.right, context)
+    compile_operand = _compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
+    left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
     if operator is Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
     test = COMPARISONS[operator]
     field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
-    if not field_names or operator not in COLLATED_OPERATORS:
+    if not field_names or operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
     ignores_case = context.catalog.ignores_case
 
@@ -301,13 +294,13 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
 def _lower_case_value(value: Any) -> Any:
     if isinstance(value, str):
         return to_lower_case(value)
-    return [_lower_case_value(item) for item in value] if is_collection(value) else value
+    return type(value)(map(_lower_case_value, value)) if is_collection(value) else value
 
 
 def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:
     subclass_names = context.catalog.get_subclass_names(to_text(class_name))
     if isinstance(value, RID):
         value = context.links.get(value)
-    if isinstance(value, RecordRow | ComputedRow | Document):
+    if isinstance(value, RecordRow | Document):
         value = value.class_name
     return isinstance(value, str) and to_lower_case(value) in subclass_names

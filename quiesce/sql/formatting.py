@@ -46,7 +46,7 @@ _RESERVED = frozenset(
     ("NOT", "NULL", "TRUE", "FALSE", "SELECT", "FROM", "WHERE", "GROUP", "ORDER", "SKIP", "OFFSET", "LIMIT", "DISTINCT")
 )  # fmt: skip
 # Operator precedence, lowest first. An operand with a lower precedence gets parentheses.
-_OR, _AND, _NOT, _COMPARISON, _SUM, _PRODUCT, _SIGN, _POSTFIX = range(8)
+_OR, _AND, _NOT, _COMPARISON, _CONCAT, _SUM, _PRODUCT, _SIGN, _POSTFIX = range(9)
 
 
 def quote_identifier(name: str) -> str:
@@ -118,7 +118,7 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
         case Subquery(select):
             return f"({format_select(select)})", _POSTFIX
         case Arithmetic(operator, left, right):
-            precedence = _PRODUCT if operator in "*/%" else _SUM
+            precedence = _PRODUCT if operator in "*/%" else _CONCAT if operator == "||" else _SUM
             return (
                 f"{_format_operand(left, precedence)} {operator} {_format_operand(right, precedence + 1)}",
                 precedence,
@@ -126,21 +126,21 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
         case Negative(operand):
             return f"- {_format_operand(operand, _SIGN)}", _SIGN
         case Comparison(comparator, left, right):
-            return f"{_format_operand(left, _SUM)} {comparator} {_format_operand(right, _SUM)}", _COMPARISON
+            return f"{_format_operand(left, _CONCAT)} {comparator} {_format_operand(right, _CONCAT)}", _COMPARISON
         case Between(operand, low, high):
             return (
                 (
-                    f"{_format_operand(operand, _SUM)} BETWEEN {_format_operand(low, _SUM)} AND "
-                    f"{_format_operand(high, _SUM)}"
+                    f"{_format_operand(operand, _CONCAT)} BETWEEN {_format_operand(low, _CONCAT)} AND "
+                    f"{_format_operand(high, _CONCAT)}"
                 ),
                 _COMPARISON,
             )
         case IsNull(operand, negated):
-            return f"{_format_operand(operand, _SUM)} IS {'NOT ' if negated else ''}NULL", _COMPARISON
+            return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}NULL", _COMPARISON
         case IsDefined(operand, negated):
-            return f"{_format_operand(operand, _SUM)} IS {'NOT ' if negated else ''}DEFINED", _COMPARISON
+            return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}DEFINED", _COMPARISON
         case ContainsWhere(operand, condition):
-            return f"{_format_operand(operand, _SUM)} CONTAINS ({format_expression(condition)})", _COMPARISON
+            return f"{_format_operand(operand, _CONCAT)} CONTAINS ({format_expression(condition)})", _COMPARISON
         case Not(operand):
             return f"NOT {_format_operand(operand, _NOT)}", _NOT
         case And(operands):

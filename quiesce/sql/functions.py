@@ -7,15 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from quiesce.errors import UnfitValue
-from quiesce.records import RID, EmbeddedSet, Float, Long
-from quiesce.sql.operators import compute_average, sum_numbers
+from quiesce.records import EmbeddedSet, Long
+from quiesce.sql.conversion import (
+    JAVA_WHITESPACE,
+    TIME_TYPES,
+    InvalidTimeText,
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    list_items,
+    to_hashable,
+    to_java_text,
+    to_text,
+)
+from quiesce.sql.operators import apply_arithmetic, compute_average
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
-from quiesce.sql.values import compare_values, is_collection, is_number, list_items, to_datetime, to_text
+from quiesce.sql.values import ORDER_KEYS, compare_values, get_wider_type, is_multi_value, list_values
 from quiesce.unicode import to_lower_case, to_upper_case
 
 
@@ -27,80 +40,112 @@ class BuiltinFunction:
     arity: range
 
 
-def _get_collection_size(value: Any) -> int:
-    # As in OrientDB: the size of a value that is not a collection is 0, also for a text.
-    return len(value) if is_collection(value) or isinstance(value, Mapping) else 0
+def _get_size(value: Any) -> int:
+    # As in OrientDB: the size of a link is 1, and that of a text or any other single value is 0.
+    if is_multi_value(value) or isinstance(value, bytes):
+        return len(value)
+    return int(get_type(value) is ValueType.LINK)
 
 
-def _wrap_text_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function on texts that returns null for null."""
-    return lambda value, *arguments: None if value is None else function(to_text(value), *arguments)
+def _cast(value: Any, target: ValueType) -> Any:
+    try:
+        if get_type(value) in TIME_TYPES and target is ValueType.DECIMAL:
+            value = convert(value, ValueType.LONG)
+        return convert(value.strip(JAVA_WHITESPACE) if isinstance(value, str) else value, target)
+    except ValueError:
+        raise UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}") from None
 
 
-def _cast_to_number(value: Any, number_type: Callable[[Any], Any], method_name: str) -> Any:
-    if value is None:
+def _make_cast_method(target: ValueType) -> BuiltinFunction:
+    return BuiltinFunction(lambda value: _cast(value, target), range(1))
+
+
+def _make_text_method(function: Callable[..., Any], *parameter_types: ValueType, optional: int = 0) -> BuiltinFunction:
+    """Return a method on the text of a value. Its result is null if the value or an argument is null."""
+
+    def call(value: Any, *arguments: Any) -> Any:
+        if value is None or any(argument is None for argument in arguments):
+            return None
+        converted = (
+            to_java_text(argument) if parameter_type is ValueType.STRING else _cast(argument, parameter_type)
+            for argument, parameter_type in zip(arguments, parameter_types, strict=False)
+        )
+        return function(to_java_text(value), *converted)
+
+    return BuiltinFunction(call, range(len(parameter_types) - optional, len(parameter_types) + 1))
+
+
+def _join_texts(value: Any, *parts: Any) -> Any:
+    return None if value is None else "".join(to_java_text(part) for part in parts if part is not None)
+
+
+def _append_texts(value: Any, *suffixes: Any) -> Any:
+    return value if suffixes[0] is None else _join_texts(value, value, *suffixes)
+
+
+def _cast_to_boolean(value: Any) -> Any:
+    # As in OrientDB: each other text is false, and other values stay as they are.
+    if isinstance(value, str):
+        return to_lower_case(value.strip(JAVA_WHITESPACE)) == "true"
+    return _cast(value, ValueType.BOOLEAN) if is_number(value) else value
+
+
+def _cast_to_datetime(value: Any) -> Any:
+    # As in OrientDB: a value that is not a time gives null.
+    if is_collection(value) or (isinstance(value, str) and value.isdigit()):
         return None
     try:
-        if isinstance(value, bool):
-            return number_type(1 if value else 0)
-        return number_type(value if is_number(value) else to_text(value).strip())
-    except (ValueError, ArithmeticError, InvalidOperation):
-        raise UnfitValue(detail=f"`{to_text(value)}` is not a number for .{method_name}()") from None
+        return convert(value, ValueType.DATETIME)
+    except InvalidTimeText:
+        return _cast(value, ValueType.DATETIME)
+    except ValueError:
+        return None
 
 
-def _cast_to_boolean(value: Any) -> bool | None:
-    if value is None or isinstance(value, bool):
-        return value
-    return value != 0 if is_number(value) else to_lower_case(to_text(value).strip()) == "true"
+def _list_keys(value: Any) -> Any:
+    if is_collection(value):
+        return [key for item in list_items(value) for key in _list_keys(item) or ()]
+    return EmbeddedSet(value) if isinstance(value, Mapping) else None
 
 
-def _get_substring(text: str, begin: int, end: int | None = None) -> str:
-    return text[max(0, int(begin)) : None if end is None else max(0, int(end))]
+def _list_map_values(value: Any) -> Any:
+    if is_collection(value):
+        return [field for item in list_items(value) for field in _list_map_values(item) or ()]
+    return list(value.values()) if isinstance(value, Mapping) else None
 
 
-def _get_character(text: str, index: int) -> str | None:
-    return text[int(index)] if 0 <= index < len(text) else None
-
-
-def _cast_to_list(value: Any) -> list[Any]:
-    if value is None:
-        return []
-    return list_items(value) if is_collection(value) else [value]
-
-
+_INTEGER, _STRING = ValueType.INTEGER, ValueType.STRING
 METHODS: dict[str, BuiltinFunction] = {
-    "size": BuiltinFunction(_get_collection_size, range(1)),
-    "length": BuiltinFunction(lambda value: 0 if value is None else len(to_text(value)), range(1)),
-    "touppercase": BuiltinFunction(_wrap_text_function(to_upper_case), range(1)),
-    "tolowercase": BuiltinFunction(_wrap_text_function(to_lower_case), range(1)),
-    "trim": BuiltinFunction(_wrap_text_function(str.strip), range(1)),
-    "left": BuiltinFunction(_wrap_text_function(lambda text, count: text[: max(0, int(count))]), range(1, 2)),
-    "right": BuiltinFunction(
-        _wrap_text_function(lambda text, count: text[max(0, len(text) - int(count)) :]), range(1, 2)
+    "size": BuiltinFunction(_get_size, range(1)),
+    "length": BuiltinFunction(lambda value: 0 if value is None else len(to_java_text(value)), range(1)),
+    "touppercase": _make_text_method(to_upper_case),
+    "tolowercase": _make_text_method(to_lower_case),
+    "trim": _make_text_method(lambda text: text.strip(JAVA_WHITESPACE)),
+    "left": _make_text_method(lambda text, count: text[: max(0, count)], _INTEGER),
+    "right": _make_text_method(lambda text, count: text[max(0, len(text) - count) :], _INTEGER),
+    "substring": _make_text_method(
+        lambda text, begin, end=None: text[max(0, begin) : end and max(0, end)], _INTEGER, _INTEGER, optional=1
     ),
-    "substring": BuiltinFunction(_wrap_text_function(_get_substring), range(1, 3)),
-    "charat": BuiltinFunction(_wrap_text_function(_get_character), range(1, 2)),
-    "indexof": BuiltinFunction(_wrap_text_function(lambda text, part: text.find(to_text(part))), range(1, 2)),
-    "replace": BuiltinFunction(
-        _wrap_text_function(lambda text, old, new: text.replace(to_text(old), to_text(new))), range(2, 3)
+    "charat": _make_text_method(lambda text, index: text[index] if 0 <= index < len(text) else None, _INTEGER),
+    "indexof": _make_text_method(
+        lambda text, part, begin=0: text.find(part, min(max(0, begin), len(text))), _STRING, _INTEGER, optional=1
     ),
-    "append": BuiltinFunction(_wrap_text_function(lambda text, affix: text + to_text(affix)), range(1, 2)),
-    "prefix": BuiltinFunction(_wrap_text_function(lambda text, affix: to_text(affix) + text), range(1, 2)),
-    "asstring": BuiltinFunction(_wrap_text_function(lambda text: text), range(1)),
-    "asinteger": BuiltinFunction(lambda value: _cast_to_number(value, int, "asInteger"), range(1)),
-    "aslong": BuiltinFunction(lambda value: _cast_to_number(value, Long, "asLong"), range(1)),
-    "asfloat": BuiltinFunction(lambda value: _cast_to_number(value, Float, "asFloat"), range(1)),
-    "asdecimal": BuiltinFunction(
-        lambda value: _cast_to_number(value, lambda number: Decimal(to_text(number)), "asDecimal"), range(1)
+    "replace": _make_text_method(str.replace, _STRING, _STRING),
+    "append": BuiltinFunction(_append_texts, range(1, 100)),
+    "prefix": BuiltinFunction(
+        lambda value, prefix: value if prefix is None else _join_texts(value, prefix, value), range(1, 2)
     ),
+    "asstring": _make_text_method(str),
+    "asinteger": _make_cast_method(ValueType.INTEGER),
+    "aslong": _make_cast_method(ValueType.LONG),
+    "asfloat": _make_cast_method(ValueType.FLOAT),
+    "asdecimal": _make_cast_method(ValueType.DECIMAL),
     "asboolean": BuiltinFunction(_cast_to_boolean, range(1)),
-    "asdatetime": BuiltinFunction(lambda value: None if value is None else to_datetime(value), range(1)),
-    "aslist": BuiltinFunction(_cast_to_list, range(1)),
-    "asset": BuiltinFunction(
-        lambda value: EmbeddedSet({to_hashable(item): item for item in _cast_to_list(value)}.values()), range(1)
-    ),
-    "keys": BuiltinFunction(lambda value: list(value) if isinstance(value, Mapping) else None, range(1)),
-    "values": BuiltinFunction(lambda value: list(value.values()) if isinstance(value, Mapping) else None, range(1)),
+    "asdatetime": BuiltinFunction(_cast_to_datetime, range(1)),
+    "aslist": BuiltinFunction(lambda value: convert([] if value is None else value, ValueType.LIST), range(1)),
+    "asset": BuiltinFunction(lambda value: convert([] if value is None else value, ValueType.SET), range(1)),
+    "keys": BuiltinFunction(_list_keys, range(1)),
+    "values": BuiltinFunction(_list_map_values, range(1)),
 }
 
 
@@ -108,21 +153,30 @@ def _coalesce(*values: Any) -> Any:
     return next((value for value in values if value is not None), None)
 
 
+def _choose_value(condition: Any, if_true: Any, if_false: Any = None) -> Any:
+    if isinstance(condition, str):
+        condition = to_lower_case(condition) == "true"
+    elif is_number(condition):
+        condition = condition >= 1
+    return (if_true if condition else if_false) if isinstance(condition, bool) else None
+
+
 def _compute_absolute_value(value: Any) -> Any:
-    if value is None or not is_number(value):
+    if value is None:
         return None
-    return type(value)(abs(value))
+    if not is_number(value):
+        raise UnfitValue(detail=f"abs() of `{to_text(value)[:100]}`, which is not a number")
+    if get_type(value) is ValueType.DECIMAL:
+        return convert(value, ValueType.DECIMAL).copy_abs()
+    return type(value)(abs(value)) if isinstance(value, float) else _cast(abs(value), get_type(value))
 
 
 FUNCTIONS: dict[str, BuiltinFunction] = {
     "coalesce": BuiltinFunction(_coalesce, range(1, 100)),
     "ifnull": BuiltinFunction(
-        lambda value, if_null, if_not_null=None: (
-            if_null if value is None else (value if if_not_null is None else if_not_null)
-        ),
-        range(2, 4),
+        lambda value, if_null, *otherwise: if_null if value is None else (*otherwise, value)[0], range(2, 4)
     ),
-    "if": BuiltinFunction(lambda condition, yes, no=None: yes if condition is True else no, range(2, 4)),
+    "if": BuiltinFunction(_choose_value, range(2, 4)),
     "abs": BuiltinFunction(_compute_absolute_value, range(1, 2)),
 }
 
@@ -139,31 +193,42 @@ class Aggregate:
         self._value: Any = None
 
     def add(self, value: Any) -> None:
-        """Add the value of a row. Null values are ignored."""
-        if value is None:
+        """Add the value of a row. Null values are ignored. Except for a count, a collection adds each of its items.
+
+        Raises:
+            UnfitValue: the value cannot be added to the earlier ones, or compared with them.
+        """
+        if self._name == "count":
+            self._count += value is not None
             return
-        self._count += 1
-        match self._name:
-            case "min":
-                self._update_extreme(value, -1)
-            case "max":
-                self._update_extreme(value, 1)
-            case "sum" | "avg":
-                if not is_number(value):
-                    raise UnfitValue(detail=f"{self._name}() of `{to_text(value)}`, which is not a number")
-                self._value = value if self._value is None else sum_numbers((self._value, value))
-            case _:
-                pass
+        for item in list_values(value):
+            if item is None:
+                continue
+            self._count += 1
+            if self._name in ("min", "max"):
+                self._update_extreme(item, -1 if self._name == "min" else 1)
+            elif is_number(item):
+                self._value = apply_arithmetic("+", self._value, item)
+            else:
+                raise UnfitValue(detail=f"{self._name}() of `{to_text(item)[:100]}`, which is not a number")
 
     def _update_extreme(self, value: Any, order: int) -> None:
-        if self._value is None or compare_values(value, self._value) == order:
-            self._value = value
+        extreme = value if self._value is None else self._value
+        make_key = ORDER_KEYS.get(get_type(value))
+        if make_key is None or make_key is not ORDER_KEYS[get_type(extreme)]:
+            values = f"`{to_text(extreme)[:100]}` and `{to_text(value)[:100]}`"
+            raise UnfitValue(detail=f"{self._name}() of {values}, which have no order")
+        self._value = value if compare_values(value, extreme) == order else extreme
+        if is_number(value):
+            self._value = _cast(self._value, get_wider_type(value, extreme))
 
     def compute_result(self) -> Any:
-        """Return the result. Without values it is null, except that a count is 0."""
+        """Return the result. Without values it is null, except that a count and a sum are 0."""
         if self._name == "count":
             return Long(self._count)
-        return compute_average(self._value, self._count) if self._name == "avg" and self._count else self._value
+        if not self._count:
+            return 0 if self._name == "sum" else None
+        return compute_average(self._value, self._count) if self._name == "avg" else self._value
 
 
 def is_aggregate(expression: Expression) -> bool:
@@ -257,20 +322,3 @@ def group_rows(
             for (_, column), aggregate in zip(aggregate_columns, aggregates, strict=True)
         }
         yield RowGroup(row, results, row.size)
-
-
-def to_hashable(value: Any) -> Any:
-    """Return a hashable value. Equal values of one kind have equal results."""
-    if value is None or isinstance(value, str | RID | bytes):
-        return value
-    if isinstance(value, bool):
-        return ("boolean", value)
-    if is_number(value):
-        return ("number", value)
-    if isinstance(value, set | frozenset):
-        return ("set", frozenset(map(to_hashable, value)))
-    if is_collection(value):
-        return ("list", tuple(map(to_hashable, value)))
-    if isinstance(value, dict):
-        return ("map", frozenset((key, to_hashable(item)) for key, item in value.items()))
-    return (type(value).__name__, value)

@@ -14,9 +14,9 @@ from typing import Any
 from quiesce.errors import UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, Record, create, delete, update
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import is_collection
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.rows import RecordRow
-from quiesce.sql.values import is_collection
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import Operation
 

@@ -1,4 +1,4 @@
-"""The operators of expressions: +, -, *, / and %, and comparisons such as =, <, LIKE, IN and CONTAINS.
+"""The operators of expressions: +, -, *, /, % and ||, and comparisons such as =, <, LIKE, IN and CONTAINS.
 
 Arithmetic follows OrientDB 3.2 (OMathExpression, OSQLFunctionAverage): the result has the wider type of the two
 operands. An integer combined with a FLOAT becomes a FLOAT.
@@ -7,32 +7,37 @@ operands. An integer combined with a FLOAT becomes a FLOAT.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
-from datetime import date
+from collections.abc import Callable
+from contextlib import suppress
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
 from quiesce.errors import UnfitValue
 from quiesce.records import RID, Float, Long
+from quiesce.sql.conversion import (
+    INTEGER_TYPES,
+    TIME_TYPES,
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    to_hashable,
+    to_java_text,
+    to_text,
+    unwrap_column,
+)
 from quiesce.sql.patterns import matches_regex
 from quiesce.sql.syntax import Comparator
 from quiesce.sql.values import (
-    DOUBLE,
-    EPOCH,
-    FLOAT,
-    INTEGER,
-    LONG,
-    MILLISECOND,
     are_equal,
-    are_equal_or_both_null,
+    are_same,
     compare_values,
-    get_number_type,
-    is_collection,
-    is_number,
+    get_wider_type,
+    is_multi_value,
+    list_values,
     matches_like_pattern,
-    to_datetime,
     to_float32,
-    to_text,
 )
 
 # Java's BigDecimal is exact for all operations except division.
@@ -43,62 +48,66 @@ def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
     """Return `left operator right`. An INTEGER overflows as in Java.
 
     Raises:
-        UnfitValue: a division by zero.
+        UnfitValue: a division of integers or decimals by zero, or a time with a value that is no number and no time.
     """
-    if operator == "+":
-        return _add_values(left, right)
-    if operator == "-":
-        if not is_number(left if left is not None else 0) or not is_number(right if right is not None else 0):
-            return _subtract_times(left, right)
-        if left is None and right is None:
-            return None
-        return left if right is None else _apply_to_numbers("-", 0 if left is None else left, right)
-    if left is None or right is None or not is_number(left) or not is_number(right):
+    if operator == "||":
+        return _concatenate(left, right)
+    if is_number(left) and is_number(right):
+        return _apply_to_numbers(operator, left, right)
+    if operator not in "+-":
         return None
-    return _apply_to_numbers(operator, left, right)
+    if left is None or right is None:
+        operand = right if left is None else left
+        if operator == "+":
+            return operand
+        if not is_number(operand):
+            return None
+        return left if right is None else _apply_to_numbers("-", 0, right)
+    if get_type(left) in TIME_TYPES or get_type(right) in TIME_TYPES:
+        return _apply_to_times(operator, left, right)
+    return to_java_text(left) + to_java_text(right) if operator == "+" else None
 
 
 def negate_number(value: Any) -> Any:
     """Return the value with the opposite sign, or null if it is not a number."""
+    if isinstance(value, float):
+        return type(value)(-value)
     return _apply_to_numbers("-", 0, value) if is_number(value) else None
 
 
-def _add_values(left: Any, right: Any) -> Any:
+def _concatenate(left: Any, right: Any) -> Any:
     if left is None or right is None:
-        return left if right is None else right
-    if is_number(left) and is_number(right):
-        return _apply_to_numbers("+", left, right)
-    if isinstance(left, date) or isinstance(right, date):
-        sum_ms = sum(_to_milliseconds(operand) for operand in (left, right))
-        return to_datetime(sum_ms)
-    return to_text(left) + to_text(right)
+        operand = right if left is None else left
+        return operand if operand is None or is_multi_value(operand) else [operand]
+    return list_values(left) + list_values(right)
 
 
-def _subtract_times(left: Any, right: Any) -> Any:
-    if isinstance(left, date) or isinstance(right, date):
-        return to_datetime(_to_milliseconds(left) - _to_milliseconds(right))
-    return None
-
-
-def _to_milliseconds(value: Any) -> int:
-    if isinstance(value, date) and (timestamp := to_datetime(value)) is not None:
-        return (timestamp - EPOCH) // MILLISECOND
-    return int(value) if is_number(value) else 0
+def _apply_to_times(operator: str, left: Any, right: Any) -> Any:
+    """Return the sum or the difference as a time. A number counts milliseconds."""
+    if all(is_number(operand) or get_type(operand) in TIME_TYPES for operand in (left, right)):
+        with suppress(ValueError):
+            left_ms, right_ms = (int(convert(operand, ValueType.LONG)) for operand in (left, right))
+            return convert(_apply_to_integers(operator, left_ms, right_ms), ValueType.DATETIME)
+    raise UnfitValue(detail=f"{to_text(left)[:100]} {operator} {to_text(right)[:100]} is not a time")
 
 
 def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
-    kind = max(get_number_type(left), get_number_type(right))
     try:
-        if kind == INTEGER:
-            return _apply_to_int32(operator, int(left), int(right))
-        if kind == LONG:
-            result = _apply_to_integers(operator, int(left), int(right))
-            return Long(_wrap_overflow(result, 64)) if isinstance(result, int) else result
-        if kind == FLOAT:
-            return Float(_apply_to_floats(operator, to_float32(left), to_float32(right)))
-        if kind == DOUBLE:
-            return _apply_to_floats(operator, float(left), float(right))
-        return _apply_to_decimals(operator, _to_decimal(left), _to_decimal(right))
+        match get_wider_type(left, right):
+            case ValueType.LONG:
+                result = _apply_to_integers(operator, int(left), int(right))
+                return Long(_wrap_overflow(result, 64)) if isinstance(result, int) else result
+            case ValueType.FLOAT:
+                return to_float32(_apply_to_floats(operator, to_float32(left), to_float32(right)))
+            case ValueType.DOUBLE:
+                return _apply_to_floats(operator, float(left), float(right))
+            case ValueType.DECIMAL:
+                decimal = _apply_to_decimals(operator, Decimal(left), Decimal(right))
+                if not decimal.is_finite():
+                    raise OverflowError
+                # Java has no negative zero.
+                return decimal or decimal.copy_abs()
+        return _apply_to_int32(operator, int(left), int(right))
     except ArithmeticError as error:
         raise UnfitValue(
             detail=f"{to_text(left)} {operator} {to_text(right)} cannot be computed: {type(error).__name__}"
@@ -130,7 +139,7 @@ def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
             remainder = int(math.copysign(1, left)) * (abs(left) % abs(right))
             if operator == "%":
                 return remainder
-            return left / right if remainder else left // right
+            return float(left) / float(right) if remainder else left // right
 
 
 def _wrap_overflow(value: int, bits: int) -> int:
@@ -139,21 +148,18 @@ def _wrap_overflow(value: int, bits: int) -> int:
 
 
 def _apply_to_floats(operator: str, left: float, right: float) -> float:
-    operations: dict[str, Callable[[float, float], float]] = {
-        "+": lambda a, b: a + b,
-        "-": lambda a, b: a - b,
-        "*": lambda a, b: a * b,
-        "/": lambda a, b: a / b,
-        "%": math.fmod,
-    }
-    try:
-        return operations[operator](left, right)
-    except ValueError as error:
-        raise ZeroDivisionError(str(error)) from None
-
-
-def _to_decimal(value: Any) -> Decimal:
-    return value if isinstance(value, Decimal) else Decimal(value)
+    """Compute as in IEEE 754. Python would raise an error for a result that is infinite or NaN."""
+    match operator:
+        case "+":
+            return left + right
+        case "-":
+            return left - right
+        case "*":
+            return left * right
+        case "/":
+            return left / right if right else left * math.copysign(math.inf, right)
+        case _:
+            return math.fmod(left, right) if right and not math.isinf(left) else math.nan
 
 
 def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
@@ -178,26 +184,31 @@ def compute_average(total: Any, count: int) -> Any:
     Raises:
         UnfitValue: the result has too many digits.
     """
-    kind = get_number_type(total)
-    if kind in (INTEGER, LONG):
+    total_type = get_type(total)
+    if total_type in INTEGER_TYPES:
         quotient = int(math.copysign(1, total)) * (abs(total) // count)
-        return Long(quotient) if kind == LONG else quotient
-    if kind == FLOAT:
-        return Float(total / count)
-    return total / count if kind == DOUBLE else _apply_to_numbers("/", total, count)
+        return Long(quotient) if total_type is ValueType.LONG else quotient
+    return Float(total / count) if total_type is ValueType.FLOAT else _apply_to_numbers("/", total, count)
 
 
-def sum_numbers(values: Iterable[Any]) -> Any:
-    """Return the sum of numbers in the widest of their types, or None if there are no numbers."""
-    result = None
-    for value in values:
-        result = value if result is None else _apply_to_numbers("+", result, value)
-    return result
+def is_between(value: Any, low: Any, high: Any) -> bool:
+    """Return whether `value BETWEEN low AND high`."""
+    above, below = (compare_values(value, _convert_bound(bound, value)) for bound in (low, high))
+    return above is not None and below is not None and above >= 0 >= below
+
+
+def _convert_bound(bound: Any, value: Any) -> Any:
+    """Convert a bound to the type of a number, as OrientDB does: `1 BETWEEN 1.5 AND 2` is true."""
+    try:
+        return convert(bound, get_type(value)) if is_number(value) else bound
+    except ValueError:
+        return bound
 
 
 def _make_order_test(accept: Callable[[int], bool]) -> Callable[[Any, Any], bool]:
     def test_order(left: Any, right: Any) -> bool:
-        order = compare_values(left, right)
+        # As in OrientDB: `null <= null` is true, although `null = null` is not.
+        order = 0 if left is None and right is None else compare_values(left, right)
         return order is not None and accept(order)
 
     return test_order
@@ -208,40 +219,31 @@ def _contains_item(value: Any, operand: Any) -> bool:
         return False
     if is_collection(operand):
         # A list of one item also matches the item itself. A longer list matches only an item that is an equal list.
-        if len(operand) == 1 and _contains_item(value, next(iter(operand))):
-            return True
-        return any(is_collection(item) and are_equal(item, operand) for item in value)
-    return any(are_equal_or_both_null(item, operand) for item in value)
+        candidates = [operand, *operand, *map(unwrap_column, operand)] if len(operand) == 1 else [operand]
+        return any(are_same(item, candidate) for item in value for candidate in candidates)
+    return any(item is operand or are_equal(item, operand) for item in value)
 
 
 def _is_in_collection(value: Any, collection: Any) -> bool:
-    if not is_collection(collection):
-        return False
-    if isinstance(value, str | RID):
-        # A fast path for the usual case, which avoids the comparison with each item.
-        if isinstance(collection, set | frozenset) and value in collection:
-            return True
-        if isinstance(collection, list) and value in collection:
-            return True
-    return any(are_equal(value, item) for item in collection)
-
-
-def _contains_all(value: Any, operand: Any) -> bool:
-    items = operand if is_collection(operand) else [operand]
-    return is_collection(value) and all(
-        any(are_equal_or_both_null(item, operand_item) for item in value) for operand_item in items
+    # A fast path for the usual case, which avoids the comparison with each item.
+    if isinstance(value, str | RID) and is_collection(collection) and value in collection:
+        return True
+    # A collection matches as a whole, or by any of its items.
+    candidates = [value, *list_values(value)] if is_multi_value(value) else [value]
+    return any(
+        are_equal(unwrap_column(candidate), item) for item in list_values(collection) for candidate in candidates
     )
 
 
-def _contains_any(value: Any, operand: Any) -> bool:
-    items = operand if is_collection(operand) else [operand]
-    return is_collection(value) and any(
-        any(are_equal_or_both_null(item, operand_item) for item in value) for operand_item in items
-    )
+def _make_items_test(quantifier: Callable[[Any], bool]) -> Callable[[Any, Any], bool]:
+    def test_items(value: Any, operand: Any) -> bool:
+        if not is_collection(value):
+            return False
+        keys = {to_hashable(item) for item in value}
+        items = operand if is_collection(operand) else [operand]
+        return quantifier(to_hashable(item) in keys or to_hashable(unwrap_column(item)) in keys for item in items)
 
-
-def _matches_regex(value: Any, pattern: Any) -> bool:
-    return value is not None and pattern is not None and matches_regex(to_text(value), to_text(pattern))
+    return test_items
 
 
 COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
@@ -252,22 +254,24 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.GREATER: _make_order_test(lambda order: order > 0),
     Comparator.GREATER_OR_EQUAL: _make_order_test(lambda order: order >= 0),
     Comparator.LIKE: matches_like_pattern,
-    Comparator.MATCHES: _matches_regex,
+    Comparator.MATCHES: lambda value, pattern: (
+        isinstance(value, str) and isinstance(pattern, str) and matches_regex(value, pattern)
+    ),
     Comparator.CONTAINS: _contains_item,
-    Comparator.CONTAINS_ALL: _contains_all,
-    Comparator.CONTAINS_ANY: _contains_any,
-    Comparator.CONTAINS_KEY: lambda value, key: isinstance(value, Mapping) and to_text(key) in value,
+    Comparator.CONTAINS_ALL: _make_items_test(all),
+    Comparator.CONTAINS_ANY: _make_items_test(any),
+    Comparator.CONTAINS_KEY: lambda value, key: (
+        get_type(value) is ValueType.MAP and isinstance(key, str) and key in value
+    ),
     Comparator.CONTAINS_VALUE: lambda value, operand: (
-        isinstance(value, Mapping) and any(are_equal(item, operand) for item in value.values())
+        get_type(value) is ValueType.MAP and any(are_same(item, operand) for item in value.values())
     ),
-    Comparator.CONTAINS_TEXT: lambda value, text: (
-        isinstance(value, str) and text is not None and to_text(text) in value
-    ),
+    Comparator.CONTAINS_TEXT: lambda value, text: isinstance(value, str) and isinstance(text, str) and text in value,
     Comparator.IN: _is_in_collection,
     Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
 }
-# Operators that respect the collate of a property.
-COLLATED_OPERATORS = frozenset(
+# Operators that compare one value with another. They respect the collate of a property.
+SINGLE_VALUE_OPERATORS = frozenset(
     (
         Comparator.EQUAL,
         Comparator.NOT_EQUAL,

@@ -9,8 +9,8 @@ from typing import Any
 
 from quiesce.errors import WrongParameters
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.sql.conversion import is_collection
 from quiesce.sql.syntax import Expression, ListLiteral, Literal
-from quiesce.sql.values import is_collection
 
 _SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, RID)
 # Collections whose class is the type of a field.

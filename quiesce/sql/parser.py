@@ -82,6 +82,7 @@ _TOKEN_DESCRIPTIONS = {
     "COMPARATOR": "a comparison",
     "WORD_COMPARATOR": "LIKE, CONTAINS or the like",
     "SIGN": "+ or -",
+    "CONCAT": "",
     "SLASH": "/",
     "PERCENT": "",
     "STAR": "*",

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Any, TypeAlias
 
-from quiesce.indexing import check_usable
+from quiesce.indexing import InvalidKeyValue, KeyField, check_usable, encode_key
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import INTEGER_TYPES, get_type
 from quiesce.sql.formatting import format_expression, format_projection
 from quiesce.sql.functions import has_aggregate
 from quiesce.sql.syntax import (
@@ -40,7 +41,6 @@ from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 MAX_INDEX_KEYS = 1_000
 # Maximum number of rows that ORDER BY, GROUP BY, DISTINCT or a subquery keeps in memory.
 MAX_SORT_ROWS = 100_000
-_INTEGERS = frozenset(("BYTE", "SHORT", "INTEGER", "LONG"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,7 +274,7 @@ def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog
         if predicate.field == "@rid" and predicate.by == IndexField.BY_VALUE:
             ids = [value for value in predicate.values if isinstance(value, RID)]
             if len(ids) == len(predicate.values):
-                return ReadRecords(tuple(dict.fromkeys(ids)), frozenset(catalog.list_cluster_ids(class_name)))
+                return ReadRecords(tuple(sorted(set(ids))), frozenset(catalog.list_cluster_ids(class_name)))
     return None
 
 
@@ -286,7 +286,9 @@ def _plan_index_lookup(class_name: str, where: Expression | None, catalog: Catal
     lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
     best: tuple[tuple[bool, int], IndexLookup] | None = None
     for index in catalog.database.indexes:
-        if not index.maintained or to_lower_case(index.class_name) not in lineage:
+        # A DICTIONARY has only the last record of each key.
+        is_complete = index.maintained and not index.type.upper().startswith("DICTIONARY")
+        if not is_complete or to_lower_case(index.class_name) not in lineage:
             continue
         index_keys = _build_index_keys(index, predicates, class_name, catalog)
         if index_keys is None:
@@ -314,14 +316,35 @@ def _build_index_keys(
         )
         if field_predicate is None or not all(_has_key_type(index_field, value) for value in field_predicate.values):
             return None
-        # A case-sensitive index would miss records, because this property ignores case.
-        if catalog.ignores_case(class_name, index_field.name) and index_field.collate != "ci":
+        if not _finds_all_equal_values(index_field, class_name, catalog):
             return None
         used_predicates.append(field_predicate)
     if math.prod(len(predicate.values) for predicate in used_predicates) > MAX_INDEX_KEYS:
         return None
     keys = tuple(dict.fromkeys(product(*(predicate.values for predicate in used_predicates))))
+    if not all(_is_valid_key(index, key) for key in keys):
+        return None
     return keys, " AND ".join(format_expression(predicate.condition) for predicate in used_predicates)
+
+
+def _finds_all_equal_values(index_field: IndexField, class_name: str, catalog: Catalog) -> bool:
+    """Return whether the keys of an index are equal whenever the values of the field are equal in a condition."""
+    # Without a property, the field can hold any type, and conditions convert between types.
+    if catalog.find_property(class_name, index_field.name) is None:
+        return False
+    return index_field.collate == "ci" or not any(
+        catalog.ignores_case(name, index_field.name) for name in catalog.get_subclass_names(class_name)
+    )
+
+
+def _is_valid_key(index: IndexDefinition, key: tuple[Any, ...]) -> bool:
+    """Return whether a node accepts a key. It refuses a very long text, for example, which a scan does not find."""
+    fields = [KeyField(field.key_type, field.collate == "ci") for field in index.fields]
+    try:
+        encode_key(fields, [str(value) if isinstance(value, RID) else value for value in key])
+    except (InvalidKeyValue, UnicodeEncodeError):
+        return False
+    return True
 
 
 def _has_key_type(index_field: IndexField, value: Any) -> bool:
@@ -336,9 +359,8 @@ def _has_key_type(index_field: IndexField, value: Any) -> bool:
             return isinstance(value, RID)
         case "BOOLEAN":
             return isinstance(value, bool)
-        case kind if kind in _INTEGERS:
-            bits = {"BYTE": 7, "SHORT": 15, "INTEGER": 31}.get(kind, 63)
-            return isinstance(value, int) and not isinstance(value, bool) and -(1 << bits) <= value < 1 << bits
+        case kind if kind in INTEGER_TYPES:
+            return get_type(value) in INTEGER_TYPES
     return False
 
 

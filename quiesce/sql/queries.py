@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce.errors import StatementTooLarge
-from quiesce.records import RID, Long, Record
+from quiesce.errors import AnswerTooLarge, StatementNotSupported, StatementTooLarge
+from quiesce.records import RID, Document, Long, Record
+from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
 from quiesce.sql.formatting import get_column_name
-from quiesce.sql.functions import AggregateExtractor, group_rows, to_hashable
+from quiesce.sql.functions import AggregateExtractor, group_rows
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.planner import (
     MAX_SORT_ROWS,
@@ -45,7 +46,7 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
     walk_expression,
 )
-from quiesce.sql.values import is_collection, list_items, make_sort_key
+from quiesce.sql.values import make_sort_key
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
@@ -100,7 +101,7 @@ def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
 
 def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[Row], Row]:
     """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
-    if not projections:
+    if not projections or list(projections) == [Projection(Field("@this"))]:
         return lambda row: row
     columns = [
         (None, None)
@@ -114,6 +115,8 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
         for name, evaluate in columns:
             if name is None or evaluate is None:
                 values.update(row.items())
+                if isinstance(row, RecordRow):
+                    values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
                 values[name] = evaluate(row)
         return ComputedRow(values, row.size)
@@ -239,10 +242,15 @@ class QueryExecutor:
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
                 yield from self._read_records(rids)
             case IndexLookup(index, keys, clusters, _, fallback_scan):
-                records = self._view.look_up(index, keys)
+                try:
+                    records = self._view.look_up(index, keys)
+                except AnswerTooLarge:
+                    records = None
                 if records is None:
                     yield from self._read_source(replace(plan, source=fallback_scan))
                 else:
+                    # In the order of a scan, so that LIMIT and the order of equal rows do not depend on the index.
+                    records.sort(key=attrgetter("rid"))
                     yield [RecordRow.from_record(record) for record in records if record.rid.cluster in clusters]
             case ReadIndex(name):
                 fields = self._catalog.get_index(name).fields
@@ -321,7 +329,8 @@ class QueryExecutor:
 
         def expand_row(row: Row) -> list[Row]:
             value = evaluate(row)
-            items = list_items(value) if is_collection(value) else [value]
+            # As in OrientDB: a single value gives a row only if it is a record or a document.
+            items = list_items(value) if is_collection(value) else [value] * isinstance(value, RID | Document)
             self.links.get_all([item for item in items if isinstance(item, RID)])
             return [item_row for item in items if (item_row := self._value_to_row(item)) is not None]
 
@@ -331,11 +340,7 @@ class QueryExecutor:
     def _value_to_row(self, value: Any) -> Row | None:
         if isinstance(value, RID):
             return self.links.get(value)
-        if isinstance(value, dict):
-            return ComputedRow(dict(value))
-        if value is None or isinstance(value, RecordRow | ComputedRow):
-            return value
-        return ComputedRow({"value": value})
+        return ComputedRow(dict(value) if isinstance(value, Document) else {"value": value})
 
     def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
@@ -354,6 +359,8 @@ class QueryExecutor:
 
     def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each group, with its sort keys."""
+        if not select.projections:
+            raise StatementNotSupported(what="GROUP BY without columns", instead=": name the columns after SELECT")
         extractor, aliases = AggregateExtractor(), _collect_aliases(select)
         columns = [
             (get_column_name(projection), extractor.extract_aggregates(projection.expression))
@@ -411,8 +418,6 @@ def _find_links(value: Any) -> Iterator[RID]:
     """Yield the links in a value, also those in collections and embedded documents."""
     if isinstance(value, RID):
         yield value
-    elif isinstance(value, RecordRow):
-        yield value.rid
     elif isinstance(value, Mapping) or is_collection(value):
         for item in value.values() if isinstance(value, Mapping) else list_items(value):
             yield from _find_links(item)

@@ -109,7 +109,7 @@ class Star:
 
 @dataclass(frozen=True, slots=True)
 class Arithmetic:
-    """`left + right`, also with -, *, / and %."""
+    """`left + right`, also with -, *, / and %, and with ||, which joins lists."""
 
     operator: str
     left: Expression

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,8 +10,8 @@ from typing import Any, TypeVar
 
 from lark import ParseTree, Token
 
-from quiesce.errors import InvalidStatement, StatementNotSupported, WrongParameters
-from quiesce.records import RID, Float, Long
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
+from quiesce.records import RID, Long
 from quiesce.sql.console_statements import (
     Browse,
     Connect,
@@ -92,6 +93,7 @@ from quiesce.sql.syntax import (
     Truncate,
     Update,
 )
+from quiesce.sql.values import to_float32
 from quiesce.unicode import to_lower_case
 
 Node = TypeVar("Node")
@@ -99,7 +101,9 @@ _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
-_FLOAT_MAX = 3.4028234663852886e38
+# More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
+_MAX_ROW_COUNT = 1 << 61
+_ATTRIBUTES = ("@rid", "@class", "@version", "@this")
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,29 +181,43 @@ def _unquote_string(text: str) -> str:
 
 
 def _parse_integer(text: str) -> int:
-    """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER."""
-    value = int(text.rstrip("lL"))
+    """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER.
+
+    As in Java, it is octal if it begins with 0.
+    """
+    try:
+        value = int(text.rstrip("lL"), 8 if text[0] == "0" else 10)
+    except ValueError:
+        raise UnfitValue(detail=f"`{text[:100]}` is too long for a number, or begins with 0 and is not octal") from None
     return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
 
 
 def _parse_row_count(number: Token | Expression) -> int:
     """Return the number of SKIP or LIMIT."""
     if isinstance(number, Token):
-        return int(number.rstrip("lL"))
+        return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
     if not isinstance(number, Literal) or type(number.value) is not int:
         raise WrongParameters(detail="SKIP and LIMIT take a whole number")
-    return number.value
+    return min(number.value, _MAX_ROW_COUNT)
 
 
 def _parse_float(text: str) -> float:
     """Parse a number with a fraction.
 
-    As in OrientDB it is a FLOAT, unless it ends in `d` or is too large for a FLOAT.
+    As in OrientDB it is a FLOAT if that prints the same digits, and otherwise a DOUBLE. A suffix `f` or `d` decides.
     """
-    if text[-1] in "fF":
-        return Float(text[:-1])
-    value = float(text.rstrip("dD"))
-    return value if text[-1] in "dD" or abs(value) >= _FLOAT_MAX else Float(value)
+    double = float(text.rstrip("fFdD"))
+    single = to_float32(double)
+    if text[-1] in "fFdD":
+        return single if text[-1] in "fF" else double
+    return single if math.isfinite(single) and float(single.format_shortest()) == double else double
+
+
+def _check_attribute(token: Token) -> str:
+    name = to_lower_case(token)
+    if name not in _ATTRIBUTES:
+        raise StatementNotSupported(what=f"The attribute {name}", instead=f": there are {', '.join(_ATTRIBUTES)}")
+    return name
 
 
 def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder) -> Any:
@@ -224,8 +242,8 @@ class SyntaxBuilder:
     def name(self, token: Token) -> str:
         return token[1:-1] if token.type == "QUOTED" else str(token)
 
-    def keyword(self, name: str) -> str:
-        return name.upper()
+    def keyword(self, token: Token) -> str:
+        return self.name(token).upper()
 
     def cluster_name(self, name: str) -> str:
         return str(name)
@@ -272,7 +290,7 @@ class SyntaxBuilder:
 
     def limit(self, *number: Token | Expression) -> Clause:
         # In OrientDB, LIMIT -1 means no limit.
-        count = -1 if len(number) == 2 else _parse_row_count(number[0])
+        count = -1 if number[0] == "-" else _parse_row_count(number[-1])
         return Clause("limit", None if count < 0 else count)
 
     def page(self, limit: Clause) -> Clause:
@@ -318,6 +336,7 @@ class SyntaxBuilder:
     delete = _make_statement_rule(Delete, "")
     delete_vertex = _make_statement_rule(Delete, "VERTEX")
     delete_edge = _make_statement_rule(Delete, "EDGE")
+    delete_any_edge = _make_statement_rule(Delete, "EDGE", ClassTarget("E"))
     delete_between = _make_statement_rule(DeleteEdgesBetween)
     create_vertex = _make_statement_rule(CreateVertex)
     create_edge = _make_statement_rule(CreateEdge)
@@ -532,6 +551,10 @@ class SyntaxBuilder:
         comparator = Comparator(operator.upper())
         if comparator is Comparator.CONTAINS and isinstance(right, CONDITIONS):
             return ContainsWhere(left, right)
+        if isinstance(right, CONDITIONS):
+            raise StatementNotSupported(what=f"{comparator} with a condition", instead="")
+        if comparator is Comparator.INSTANCEOF and isinstance(right, Field):
+            right = Literal(right.name)
         return Comparison(comparator, left, right)
 
     def equal(self, left: Expression, right: Expression) -> Comparison:
@@ -550,10 +573,10 @@ class SyntaxBuilder:
         return Negative(operand) if sign == "-" else operand
 
     def attribute_member(self, base: Expression, name: Token) -> MemberAccess:
-        return MemberAccess(base, to_lower_case(name))
+        return MemberAccess(base, _check_attribute(name))
 
     def attribute_field(self, name: Token) -> Field:
-        return Field(to_lower_case(name))
+        return Field(_check_attribute(name))
 
     def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> MethodCall:
         return MethodCall(base, name, arguments)

@@ -34,8 +34,8 @@ from quiesce.records import (
     Short,
     decode_document,
 )
+from quiesce.sql.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
-from quiesce.sql.values import is_collection, list_items, to_text
 from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
 from quiesce_tools.web.requests import encode_json
 

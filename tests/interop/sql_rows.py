@@ -9,11 +9,11 @@ from decimal import Decimal
 from typing import Any, get_args
 
 from quiesce.records import RID, Byte, Document, Float, Long, Short
+from quiesce.sql.conversion import is_collection, to_text
 from quiesce.sql.parser import Statement
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update
-from quiesce.sql.values import is_collection, to_text
 from quiesce_tools.cli.console.session import ConsoleSession
 
 # Rows, each as text; or how many records were changed.

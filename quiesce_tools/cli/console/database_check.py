@@ -13,7 +13,7 @@ from typing import Any
 from quiesce.errors import CheckFailed, InvalidDocument
 from quiesce.records import RID, Document, RecordKind
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.values import is_collection
+from quiesce.sql.conversion import is_collection
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce_core.orientdb.record_ids import RidSet

@@ -17,8 +17,8 @@ import msgspec
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
-from quiesce.sql.values import is_collection, list_items, to_text
 from quiesce.text import escape_to_single_line
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, IndexField
 from quiesce_tools.cli.formatting import format_index_status

@@ -88,10 +88,11 @@ def _extend_strategy(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     several = st.lists(inner, min_size=2, max_size=3).map(tuple)
     arguments = st.lists(inner, max_size=2).map(tuple)
     keys = st.text(max_size=4)
-    # CONTAINS with a condition is a form of its own.
-    comparators = st.sampled_from([one for one in Comparator if one is not Comparator.CONTAINS])
-    conditions = st.builds(Comparison, comparators, inner, inner)
+    # CONTAINS with a condition is a form of its own. INSTANCEOF reads a name as a text.
+    special = (Comparator.CONTAINS, Comparator.INSTANCEOF)
+    comparators = st.sampled_from([comparator for comparator in Comparator if comparator not in special])
     values = inner.filter(lambda one: not isinstance(one, CONDITIONS))
+    conditions = st.builds(Comparison, comparators, inner, values)
     return st.one_of(
         st.builds(ListLiteral, st.lists(inner, max_size=3).map(tuple)),
         st.builds(MapLiteral, st.lists(st.tuples(keys, inner), max_size=2).map(tuple)),
@@ -100,7 +101,7 @@ def _extend_strategy(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
         st.builds(FunctionCall, st.sampled_from(("out", "in", "Coalesce")), arguments),
         st.builds(FunctionCall, st.just("count"), st.just((Star(),))),
         st.builds(MethodCall, inner, st.sampled_from(("size", "toUpperCase")), arguments),
-        st.builds(Arithmetic, st.sampled_from("+-*/%"), inner, inner),
+        st.builds(Arithmetic, st.sampled_from((*"+-*/%", "||")), inner, inner),
         st.builds(Negative, inner),
         conditions,
         st.builds(Comparison, st.just(Comparator.CONTAINS), inner, values),
@@ -137,7 +138,7 @@ selects = st.builds(
     order_by=st.lists(st.builds(Ordering, expressions, st.booleans()), max_size=2).map(tuple),
     skip=st.integers(0, 100),
     limit=st.one_of(st.none(), st.integers(0, 100)),
-)
+).filter(lambda select: select.projections or select.target)
 
 
 @given(selects)

@@ -1,0 +1,389 @@
+"""The types of values, and the one table that converts a value of each type to each other type.
+
+Comparisons, methods such as `.asLong()` and the properties of records all use this table. It follows OType.convert of
+OrientDB 3.2. docs/sql.md prints it, and lists where it differs: a number never wraps around, and a text with a time
+never loses a part of it.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import re
+from collections.abc import Callable, Mapping
+from datetime import UTC, date, datetime, tzinfo
+from decimal import Decimal
+from enum import StrEnum
+from itertools import product
+from typing import Any, TypeAlias
+
+from quiesce.errors import QuiesceError
+from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
+from quiesce.records.encoding import EPOCH, MILLISECOND
+from quiesce.unicode import to_lower_case
+
+
+class ValueType(StrEnum):
+    """The type of a value. Collections of links are collections like any other."""
+
+    NULL = "NULL"
+    BOOLEAN = "BOOLEAN"
+    BYTE = "BYTE"
+    SHORT = "SHORT"
+    INTEGER = "INTEGER"
+    LONG = "LONG"
+    FLOAT = "FLOAT"
+    DOUBLE = "DOUBLE"
+    DECIMAL = "DECIMAL"
+    STRING = "STRING"
+    DATE = "DATE"
+    DATETIME = "DATETIME"
+    BINARY = "BINARY"
+    LINK = "LINK"
+    LIST = "LIST"
+    SET = "SET"
+    MAP = "MAP"
+    DOCUMENT = "DOCUMENT"
+
+
+INTEGER_TYPES = (ValueType.BYTE, ValueType.SHORT, ValueType.INTEGER, ValueType.LONG)
+# Narrowest first.
+NUMBER_TYPES = (*INTEGER_TYPES, ValueType.FLOAT, ValueType.DOUBLE, ValueType.DECIMAL)
+TIME_TYPES = (ValueType.DATE, ValueType.DATETIME)
+COLLECTION_TYPES = (ValueType.LIST, ValueType.SET)
+SCALAR_TYPES = (ValueType.BOOLEAN, *NUMBER_TYPES, ValueType.STRING, *TIME_TYPES, ValueType.BINARY, ValueType.LINK)
+
+_TYPES_BY_CLASS: dict[type, ValueType] = {
+    type(None): ValueType.NULL,
+    bool: ValueType.BOOLEAN,
+    Byte: ValueType.BYTE,
+    Short: ValueType.SHORT,
+    int: ValueType.INTEGER,
+    Long: ValueType.LONG,
+    Float: ValueType.FLOAT,
+    float: ValueType.DOUBLE,
+    Decimal: ValueType.DECIMAL,
+    str: ValueType.STRING,
+    date: ValueType.DATE,
+    datetime: ValueType.DATETIME,
+    Instant: ValueType.DATETIME,
+    bytes: ValueType.BINARY,
+    RID: ValueType.LINK,
+    list: ValueType.LIST,
+    tuple: ValueType.LIST,
+    set: ValueType.SET,
+    frozenset: ValueType.SET,
+    EmbeddedSet: ValueType.SET,
+    dict: ValueType.MAP,
+    Document: ValueType.DOCUMENT,
+}
+_NUMBER_TYPE_SET = frozenset(NUMBER_TYPES)
+# What Java's `trim` removes.
+JAVA_WHITESPACE = "".join(map(chr, range(33)))
+_INTEGER_TEXT = re.compile(r"[+-]?[0-9]{1,100}")
+_DECIMAL_TEXT = re.compile(r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]{1,4})?")
+_FLOAT_TEXT = re.compile(rf"({_DECIMAL_TEXT.pattern})[fFdD]?|([+-]?(?:NaN|Infinity))")
+_DATE_TEXT = re.compile(r" *(\d{1,4})-(\d\d?)-(\d\d?)", re.ASCII)
+_TIME_TEXT = re.compile(
+    r"(?:[ T](\d\d?):(\d\d?)(?::(\d\d?)(?:[.:](\d{1,9}))?)? ?(Z|[+-]\d\d(?::?\d\d)?)?)? *", re.ASCII
+)
+_WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
+_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+
+
+class InvalidTimeText(ValueError):
+    """A text begins with a date, but is not a valid time. OrientDB would guess one."""
+
+
+def get_type(value: Any) -> ValueType:
+    """Return the type of a value. An integer that is too large for its type counts as a LONG or a DECIMAL."""
+    value_type = _TYPES_BY_CLASS.get(type(value))
+    if value_type is None:
+        value_type = next(_TYPES_BY_CLASS[base] for base in type(value).__mro__ if base in _TYPES_BY_CLASS)
+    if (value_type is ValueType.INTEGER or value_type is ValueType.LONG) and not -(1 << 31) <= value < 1 << 31:
+        return ValueType.LONG if -(1 << 63) <= value < 1 << 63 else ValueType.DECIMAL
+    return value_type
+
+
+def is_number(value: object) -> bool:
+    """Return whether a value is a number in OrientDB. A boolean is not a number."""
+    return isinstance(value, int | float | Decimal) and not isinstance(value, bool | Instant)
+
+
+def is_collection(value: object) -> bool:
+    """Return whether a value is a list or set of any kind."""
+    return isinstance(value, list | set | frozenset | tuple) and not isinstance(value, RID)
+
+
+def list_items(value: Any) -> list[Any]:
+    """Return the items of a collection. The items of a set are sorted, so that their order is always the same."""
+    return sorted(value, key=_make_item_key) if isinstance(value, set | frozenset) else list(value)
+
+
+def _make_item_key(item: Any) -> tuple[str, Any]:
+    return ("", item) if is_number(item) else (type(item).__name__, item)
+
+
+def unwrap_column(value: Any) -> Any:
+    """Return the only field of a document, such as a row of a subquery with one column. Return other values as is."""
+    return next(iter(value.values())) if isinstance(value, Document) and len(value) == 1 else value
+
+
+def convert(value: Any, target: ValueType, zone: tzinfo = UTC) -> Any:
+    """Convert a value to a type. Null stays null.
+
+    Args:
+        value: any value of a record or an expression.
+        target: the type of the result.
+        zone: the time zone of days, and of texts that name none.
+
+    Raises:
+        ValueError: the table has no entry for the two types, or the value does not fit the target.
+    """
+    source = get_type(value)
+    if value is None or (source is target and type(value) is not int):
+        return value
+    conversion = CONVERSIONS.get((source, target))
+    if conversion is None:
+        raise ValueError(f"{source} has no conversion to {target}")
+    try:
+        return conversion(value, target, zone)
+    except ArithmeticError as error:
+        raise ValueError(f"the value does not fit {target}") from error
+
+
+# --- numbers
+
+_INTEGER_CLASSES: dict[ValueType, tuple[type[int], int]] = {
+    ValueType.BYTE: (Byte, 8),
+    ValueType.SHORT: (Short, 16),
+    ValueType.INTEGER: (int, 32),
+    ValueType.LONG: (Long, 64),
+}
+
+
+def _convert_number(number: Any, target: ValueType, _: tzinfo) -> Any:
+    if target in _INTEGER_CLASSES:
+        integer_class, bits = _INTEGER_CLASSES[target]
+        if not -(1 << bits - 1) - 1 < number < 1 << bits - 1:
+            raise OverflowError
+        return integer_class(number)
+    if target is ValueType.DECIMAL:
+        if isinstance(number, float) and not math.isfinite(number):
+            raise OverflowError
+        # By its printed digits: the FLOAT 0.1 is the DECIMAL 0.1, and not 0.100000001490116…
+        decimal = Decimal(to_text(number) if isinstance(number, float) else number)
+        return decimal or decimal.copy_abs()
+    double = float(number.format_shortest() if isinstance(number, Float) and math.isfinite(number) else number)
+    result = Float(double) if target is ValueType.FLOAT else double
+    if math.isinf(result) and not (isinstance(number, float) and math.isinf(number)):
+        raise OverflowError
+    return result
+
+
+def _parse_number(text: str, target: ValueType, zone: tzinfo) -> Any:
+    if target in _INTEGER_CLASSES:
+        number: Any = int(text) if _INTEGER_TEXT.fullmatch(text) else None
+    elif target is ValueType.DECIMAL:
+        number = Decimal(text) if _DECIMAL_TEXT.fullmatch(text) else None
+    else:
+        match = _FLOAT_TEXT.fullmatch(text.strip(JAVA_WHITESPACE))
+        number = match and (Decimal(match[1]) if match[1] else float(match[2]))
+    if number is None:
+        raise ValueError("the text is not a number")
+    return _convert_number(number, target, zone)
+
+
+def _parse_boolean(text: str, *_: object) -> bool:
+    return bool(("false", "true").index(to_lower_case(text)))
+
+
+# --- times
+
+
+def to_milliseconds(time: date | Instant, zone: tzinfo = UTC) -> int:
+    """Return the milliseconds since 1970 of a DATETIME, or of the midnight of a DATE."""
+    if isinstance(time, Instant):
+        return int(time)
+    if not isinstance(time, datetime):
+        time = datetime(time.year, time.month, time.day, tzinfo=zone)
+    return (time - EPOCH) // MILLISECOND
+
+
+def _convert_milliseconds(milliseconds: Any, target: ValueType, zone: tzinfo) -> date | Instant:
+    milliseconds = int(_convert_number(milliseconds, ValueType.LONG, zone))
+    try:
+        time = (EPOCH + milliseconds * MILLISECOND).astimezone(zone)
+    except OverflowError:
+        return Instant(milliseconds)
+    return time.date() if target is ValueType.DATE else time
+
+
+def _convert_time(time: date | Instant, target: ValueType, zone: tzinfo) -> Any:
+    milliseconds = to_milliseconds(time, zone)
+    return Long(milliseconds) if target is ValueType.LONG else _convert_milliseconds(milliseconds, target, zone)
+
+
+def _parse_time(text: str, target: ValueType, zone: tzinfo) -> Any:
+    if text.isascii() and text.isdigit():
+        return _convert_milliseconds(_parse_number(text, ValueType.LONG, zone), target, zone)
+    day = _DATE_TEXT.match(text)
+    if day is None:
+        raise ValueError("the text is not a time")
+    time_of_day = _TIME_TEXT.fullmatch(text, day.end())
+    if time_of_day is None:
+        raise InvalidTimeText(text)
+    *clock, fraction, offset = time_of_day.groups("")
+    year, month, day_of_month, hour, minute, second = (int(part or 0) for part in (*day.groups(), *clock))
+    try:
+        text_zone = datetime.fromisoformat(f"2000-01-01T00:00{offset}").tzinfo or zone
+        time = datetime(year, month, day_of_month, hour, minute, second, tzinfo=text_zone)
+    except ValueError:
+        raise InvalidTimeText(text) from None
+    return _convert_milliseconds(to_milliseconds(time) + int(fraction.ljust(3, "0")[:3]), target, zone)
+
+
+def _format_java_time(time: date) -> str:
+    """Return a time in the format of Java's Date.toString."""
+    clock = f"{time:%H:%M:%S} {time.tzname()}" if isinstance(time, datetime) else "00:00:00 UTC"
+    return f"{_WEEKDAYS[time.weekday()]} {_MONTHS[time.month - 1]} {time.day:02} {clock} {time.year}"
+
+
+# --- texts
+
+
+def to_text(value: Any) -> str:
+    """Return a value as text for people: as in Java, but a time is written like `2020-01-02 05:00:00`."""
+    return _format_value(value, lambda time: f"{time.year:04}-{time:%m-%d %H:%M:%S}")
+
+
+def to_java_text(value: Any) -> str:
+    """Return the text that SQL computes with. It is that of Java's toString."""
+    return _format_value(value, _format_java_time)
+
+
+def _format_value(value: Any, format_time: Callable[[date], str]) -> str:
+    if isinstance(value, str):
+        return value
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, float):
+        return _format_java_float(value)
+    if isinstance(value, date):
+        return format_time(value)
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{key}={_format_value(item, format_time)}" for key, item in value.items()) + "}"
+    if is_collection(value):
+        return "[" + ", ".join(_format_value(item, format_time) for item in list_items(value)) + "]"
+    return str(value)
+
+
+def _format_java_float(value: float) -> str:
+    """Return a float in the format of Double.toString: with an exponent below 10^-3 and from 10^7."""
+    if value == 0 or not math.isfinite(value):
+        return {"inf": "Infinity", "-inf": "-Infinity", "nan": "NaN"}.get(str(float(value)), str(float(value)))
+    shortest = value.format_shortest() if isinstance(value, Float) else repr(value)
+    sign, digits, exponent = Decimal(shortest).normalize().as_tuple()
+    text = "".join(map(str, digits))
+    point = len(text) + int(exponent)
+    prefix = "-" if sign else ""
+    if -3 < point <= 7:
+        if point <= 0:
+            return f"{prefix}0.{'0' * -point}{text}"
+        text = text.ljust(point, "0")
+        return f"{prefix}{text[:point]}.{text[point:] or '0'}"
+    return f"{prefix}{text[0]}.{text[1:] or '0'}E{point - 1}"
+
+
+# --- links and collections
+
+
+def to_rid(value: Any) -> RID | None:
+    """Return the record id of a record, or of a value that converts to a link. Return None for other values."""
+    try:
+        rid: RID | None = convert(getattr(value, "rid", value), ValueType.LINK)
+    except ValueError:
+        return None
+    return rid
+
+
+def _parse_link(text: str, *_: object) -> RID:
+    try:
+        return RID.parse("#" + text.strip().removeprefix("#"))
+    except QuiesceError:
+        raise ValueError("the text is not a record id") from None
+
+
+def _convert_only_item(collection: Any, target: ValueType, zone: tzinfo) -> Any:
+    """Convert the only item of a collection, or the only field of a document: the result of a subquery."""
+    items = list(collection.values() if isinstance(collection, Document) else collection)
+    if target is ValueType.STRING and not (
+        len(items) == 1 and (isinstance(collection, Document) or isinstance(items[0], str | Document))
+    ):
+        return to_java_text(collection)
+    if len(items) != 1:
+        raise ValueError(f"it has {len(items)} items")
+    return convert(items[0], target, zone)
+
+
+def _convert_to_collection(value: Any, target: ValueType, _: tzinfo) -> Any:
+    items = list_items(value) if is_collection(value) else [value]
+    if target is ValueType.LIST:
+        return items
+    unique_items: dict[Any, Any] = {}
+    for item in items:
+        unique_items.setdefault(to_hashable(item), item)
+    return EmbeddedSet(unique_items.values())
+
+
+def to_hashable(value: Any) -> Any:
+    """Return a hashable value. Two values have equal results if they are equal without a conversion.
+
+    Numbers of all types are one kind of value here. So are days and times.
+    """
+    value_type = get_type(value)
+    if value_type in _NUMBER_TYPE_SET:
+        is_finite = value.is_finite() if isinstance(value, Decimal) else isinstance(value, int) or math.isfinite(value)
+        if not is_finite:
+            return ("number", str(float(value)))
+        return ("number", Decimal(to_text(value)) if isinstance(value, float) else value)
+    match value_type:
+        case ValueType.DATE | ValueType.DATETIME:
+            return ("time", to_milliseconds(value))
+        case ValueType.SET:
+            return ("set", frozenset(map(to_hashable, value)))
+        case ValueType.LIST:
+            return ("list", tuple(map(to_hashable, value)))
+        case ValueType.MAP | ValueType.DOCUMENT:
+            return (value_type, frozenset((key, to_hashable(item)) for key, item in value.items()))
+    return (value_type, value)
+
+
+# --- the table
+
+_Conversion: TypeAlias = Callable[[Any, ValueType, tzinfo], Any]
+_ALL_TYPES = tuple(value_type for value_type in ValueType if value_type is not ValueType.NULL)
+# Sources, targets, and the conversion from each source to each target. A later line replaces an earlier one.
+_RULES: tuple[tuple[tuple[ValueType, ...], tuple[ValueType, ...], _Conversion], ...] = (
+    (_ALL_TYPES, (ValueType.STRING,), lambda value, *_: to_java_text(value)),
+    (_ALL_TYPES, COLLECTION_TYPES, _convert_to_collection),
+    (NUMBER_TYPES, NUMBER_TYPES, _convert_number),
+    (NUMBER_TYPES, (ValueType.BOOLEAN,), lambda number, *_: abs(number) >= 1),
+    (NUMBER_TYPES, TIME_TYPES, _convert_milliseconds),
+    (TIME_TYPES, (*TIME_TYPES, ValueType.LONG), _convert_time),
+    ((ValueType.STRING,), (ValueType.BOOLEAN,), _parse_boolean),
+    ((ValueType.STRING,), NUMBER_TYPES, _parse_number),
+    ((ValueType.STRING,), TIME_TYPES, _parse_time),
+    ((ValueType.STRING,), (ValueType.BINARY,), lambda text, *_: base64.b64decode(text, validate=True)),
+    ((ValueType.STRING,), (ValueType.LINK,), _parse_link),
+    ((*COLLECTION_TYPES, ValueType.DOCUMENT), SCALAR_TYPES, _convert_only_item),
+    ((ValueType.MAP,), (ValueType.DOCUMENT,), lambda fields, *_: Document(fields)),
+    ((ValueType.DOCUMENT,), (ValueType.MAP,), lambda fields, *_: dict(fields)),
+)
+CONVERSIONS: dict[tuple[ValueType, ValueType], _Conversion] = {
+    pair: conversion for sources, targets, conversion in _RULES for pair in product(sources, targets)
+}
