@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import base64
 import json
-from datetime import UTC, date, datetime
-from decimal import Decimal
 from typing import Any, get_args
 
-from quiesce.records import RID, Byte, Document, Float, Long, Short
-from quiesce.sql.conversion import is_collection, to_text
+from quiesce.records import RID, Document, Float
+from quiesce.sql.conversion import TIME_TYPES, ValueType, get_type, is_collection, is_number, to_milliseconds, to_text
 from quiesce.sql.parser import Statement
-from quiesce.sql.rows import RecordRow
+from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update
 from quiesce_tools.cli.console.session import ConsoleSession
@@ -23,7 +21,7 @@ Outcome = list[str] | int
 def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
     """Carry out a statement; of queries return the rows, of changes the count, of a changed schema nothing."""
     if isinstance(statement, Select):
-        return [_text(_plain_row(row)) for row in session.client.query(session.database_name, statement)]
+        return [format_row(row) for row in session.client.query(session.database_name, statement)]
     result = session.client.command(session.database_name, statement)  # type: ignore[arg-type]
     return [] if isinstance(statement, get_args(SchemaStatement)) else result.count
 
@@ -31,12 +29,22 @@ def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
 def run_on_orientdb(statement: Statement, rows: list[dict[str, Any]]) -> Outcome:
     """Return what the engine gave for a statement, in the same form."""
     if isinstance(statement, Select):
-        return [_text(_engine_row(row)) for row in rows]
+        return [format_engine_row(row) for row in rows]
     if isinstance(statement, get_args(SchemaStatement)):
         return []
     if isinstance(statement, Update | Delete | DeleteEdgesBetween | Truncate):
         return sum(int(row["fields"]["count"]["value"]) for row in rows)
     return len(rows)
+
+
+def format_row(row: Row) -> str:
+    """Return a row of Quiesce with the types of its values, as text."""
+    return _text(_plain_row(row))
+
+
+def format_engine_row(row: dict[str, Any]) -> str:
+    """Return a row of the engine in the form of `format_row`."""
+    return _text(_engine_row(row))
 
 
 def normalize_order(outcome: Outcome) -> Outcome:
@@ -70,15 +78,10 @@ def _typed(value: Any) -> list[Any]:
     """Return type and value. Lists and bags are one type; the order of a set does not count."""
     if value is None or isinstance(value, bool):
         return ["NULL" if value is None else "BOOLEAN", value]
-    for kind, name in ((Byte, "BYTE"), (Short, "SHORT"), (Long, "LONG"), (Float, "FLOAT")):
-        if isinstance(value, kind):
-            return [name, to_text(value)]
-    if isinstance(value, int | float | Decimal):
-        name = "INTEGER" if isinstance(value, int) else "DOUBLE" if isinstance(value, float) else "DECIMAL"
-        return [name, to_text(value)]
-    if isinstance(value, date):
-        moment = value if isinstance(value, datetime) else datetime(value.year, value.month, value.day, tzinfo=UTC)
-        return ["DATETIME", int(moment.timestamp() * 1000)]
+    if is_number(value):
+        return [get_type(value), to_text(value)]
+    if get_type(value) in TIME_TYPES:
+        return ["DATETIME", to_milliseconds(value)]
     if isinstance(value, bytes):
         return ["BINARY", base64.b64encode(value).decode()]
     if isinstance(value, str):
@@ -90,7 +93,7 @@ def _typed(value: Any) -> list[Any]:
         return [kind_name, {key: item if key == "@class" else _typed(item) for key, item in value.items()}]
     assert is_collection(value), value
     items = [_typed(item) for item in value]
-    return ["SET", sorted(items, key=_text)] if isinstance(value, set) else ["LIST", items]
+    return ["SET", sorted(items, key=_text)] if get_type(value) is ValueType.SET else ["LIST", items]
 
 
 def _engine_value(typed: dict[str, Any]) -> list[Any]:
@@ -110,4 +113,7 @@ def _engine_value(typed: dict[str, Any]) -> list[Any]:
             for key, item in fields.items()
         }
         return ["MAP" if kind == "MAP" else "EMBEDDED", plain]
+    if kind in ("FLOAT", "DOUBLE"):
+        # Before version 19, Java prints some numbers with more digits than they need.
+        return [kind, to_text(Float(value) if kind == "FLOAT" else float(value))]
     return [kind, str(value)]

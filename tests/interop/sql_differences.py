@@ -1,0 +1,253 @@
+"""Recognises the differences from OrientDB that docs/sql.md lists.
+
+A rule looks at one operator and at the values that its operands have in some record. So a rule excuses a statement only
+if the difference can occur in it with this data.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from decimal import Decimal
+from itertools import combinations, product
+from typing import Any, TypeAlias
+
+from quiesce.errors import QuiesceError
+from quiesce.records import Document, Float
+from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, unwrap_column
+from quiesce.sql.functions import is_aggregate
+from quiesce.sql.graph import GRAPH_FUNCTIONS
+from quiesce.sql.rows import Row
+from quiesce.sql.syntax import (
+    Arithmetic,
+    Between,
+    ClassTarget,
+    Comparison,
+    Field,
+    FunctionCall,
+    IsDefined,
+    MemberAccess,
+    MethodCall,
+    Projection,
+    Select,
+    Star,
+    Subquery,
+    Subscript,
+)
+from quiesce.sql.values import is_multi_value, list_values
+
+RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
+
+# Each name is the first cell of a row in docs/sql.md.
+FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"
+NUMBER_TYPES = "equal numbers of different types in collections, groups, `min` and `max`"
+OVERFLOW = "a number that does not fit the type of the other operand, or of a `sum`"
+NEGATIVE_ZERO = "`-0.0 = 0.0`"
+TIME_TEXTS = "a text with a time in another format than `2020-01-02 05:00:00`"
+SUBQUERIES = "a subquery, a list of one item or a document of one field in the place of a value"
+SINGLE_VALUES = "a single value after IN or CONTAINSANY"
+DOCUMENTS = "`=`, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
+ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
+TEXT_OF_OBJECTS = "text of a set, a map, a document, edges or bytes"
+BYTES = "BINARY with IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
+SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
+NULL_IN_METHODS = "`replace` of null or with null"
+SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
+MIXED_ORDER = "ORDER BY values of different types"
+DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
+ALL_DIFFERENCES = (
+    FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
+    TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS,
+)  # fmt: skip
+
+_SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
+_MEMBERSHIP = ("IN", "NOT IN", "CONTAINS", "CONTAINSALL", "CONTAINSANY", "CONTAINSVALUE")
+_BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace")
+_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
+_AGGREGATES = ("min", "max", "sum", "avg")
+_TIMES = (ValueType.DATE, ValueType.DATETIME)
+_OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
+
+
+def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
+    """Return the documented differences that can change the result of a statement on the class T."""
+    differences: set[str] = set()
+    for operator, operands in _list_operations(statement):
+        columns = tuple(Projection(operand, str(position)) for position, operand in enumerate(operands))
+        try:
+            rows = [[value for _, value in row.items()] for row in run_select(Select(columns, ClassTarget("T")))]
+        except QuiesceError:
+            continue
+        differences.update(_inspect_syntax(operator, operands))
+        for values in rows:
+            differences.update(_inspect_values(operator, values))
+        if operator in (*_AGGREGATES, "GROUP", "ORDER"):
+            differences.update(_inspect_column(operator, [values[0] for values in rows]))
+    return differences
+
+
+def _walk(node: Any) -> Iterator[Any]:
+    if is_dataclass(node):
+        yield node
+        node = tuple(getattr(node, field.name) for field in fields(node))
+    if type(node) is tuple:
+        for child in node:
+            yield from _walk(child)
+
+
+def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    for node in _walk(statement):
+        match node:
+            case Comparison(operator, left, right) | Arithmetic(operator, left, right):
+                yield str(operator), (left, right)
+            case Between(operand, low, high):
+                yield from (("BETWEEN", (operand, bound)) for bound in (low, high))
+            case MethodCall(base, name, arguments):
+                yield name.lower(), (base, *arguments)
+            case FunctionCall(name, arguments) if name.lower() in GRAPH_FUNCTIONS:
+                yield name.lower(), (node,)
+            case FunctionCall(name, arguments) if arguments != (Star(),):
+                yield name.lower(), arguments
+            case Subscript(base, key):
+                yield "[]", (base, key)
+            case MemberAccess(base, _):
+                yield ".", (base,)
+            case IsDefined(operand, _):
+                yield "DEFINED", (operand,)
+            case Select():
+                for projection in node.projections:
+                    if (node.group_by or node.distinct) and not is_aggregate(projection.expression):
+                        yield "GROUP", (projection.expression,)
+                    if any(ordering.expression == Field(projection.alias or "") for ordering in node.order_by):
+                        yield "ORDER", (projection.expression,)
+                yield from (("ORDER", (ordering.expression,)) for ordering in node.order_by)
+
+
+def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
+    if operator in (*_SINGLE, "+", "-", "*", "/", "%", "CONTAINSALL", "CONTAINSANY") and any(
+        isinstance(operand, Subquery) for operand in operands
+    ):
+        yield SUBQUERIES
+    if operator == "DEFINED" and not isinstance(operands[0], Field):
+        yield DEFINED_PATHS
+    if operator == "INSTANCEOF" and operands[0] != Field("@this"):
+        yield DEFINED_PATHS
+
+
+def _flatten(value: Any) -> Iterator[Any]:
+    """Yield a value and all values in it."""
+    yield value
+    if isinstance(value, dict) or is_collection(value):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _flatten(item)
+
+
+def _is_unordered(value: Any) -> bool:
+    return get_type(value) in (ValueType.SET, ValueType.MAP, ValueType.DOCUMENT) and len(value) > 1
+
+
+def _has_own_text(value: Any) -> bool:
+    return any(_is_unordered(part) or isinstance(part, Document | bytes) for part in _flatten(value))
+
+
+def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
+    first = values[0]
+    parts = [part for value in values for part in _flatten(value)]
+    if operator in (*_SINGLE, *_MEMBERSHIP):
+        yield from _inspect_comparison(operator, *values)
+    if operator in _ON_TEXTS and any(map(_has_own_text, values)):
+        yield TEXT_OF_OBJECTS
+    if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
+        yield SURROGATES
+    if operator == "replace" and any(value is None for value in values):
+        yield NULL_IN_METHODS
+    if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
+        yield TIME_TEXTS
+    if operator in (*_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(isinstance(part, bytes) for part in parts):
+        yield BYTES
+    if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(_is_unordered, parts)):
+        by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
+        if not by_name or get_type(first) is ValueType.SET:
+            yield ORDER_OF_SETS
+    if operator in ("both", "bothe") and first is not None:
+        yield ORDER_OF_SETS
+    if operator == "[]" and (
+        isinstance(first, Document)
+        or (isinstance(values[1], bool) and isinstance(first, dict))
+        or (isinstance(values[1], str) and any(get_type(part) is ValueType.LINK for part in parts))
+    ):
+        yield DOCUMENTS
+    if operator in ("asinteger", "aslong", "asfloat", "asdecimal", "asboolean", "if"):
+        yield from _inspect_number_size(first, 1 << 31)
+
+
+def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
+    if is_number(value) and not -limit <= value < limit:
+        yield OVERFLOW
+
+
+def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
+    if operator in ("IN", "NOT IN", "CONTAINSANY") and not is_collection(right) and right is not None:
+        yield SINGLE_VALUES
+    for one_side, other_side in product(_flatten(left), _flatten(right)):
+        is_nested = one_side is not left or other_side is not right
+        yield from _inspect_pair(operator, one_side, other_side, is_nested=is_nested)
+
+
+def _inspect_pair(operator: str, left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:
+    left_type, right_type = get_type(left), get_type(right)
+    if left is None or right is None:
+        return
+    if is_number(left) and is_number(right):
+        yield from _inspect_numbers(left, right, is_nested=is_nested)
+    if is_number(right) or isinstance(right, str):
+        limits = {ValueType.BOOLEAN: 1 << 31, ValueType.SHORT: 1 << 15, ValueType.BYTE: 1 << 7}
+        if operator == "BETWEEN" or left_type is ValueType.BOOLEAN:
+            yield from _inspect_number_size(right, limits.get(left_type, 1 << 31))
+    if left_type is ValueType.SHORT and right_type is ValueType.BYTE:
+        yield from _inspect_number_size(left, 1 << 7)
+    if left_type in _TIMES and isinstance(right, str) and _OTHER_TIME_TEXT.fullmatch(right):
+        yield TIME_TEXTS
+    if isinstance(left, str) and _has_own_text(right):
+        yield TEXT_OF_OBJECTS
+    if isinstance(left, Document) and isinstance(right, dict):
+        yield DOCUMENTS
+    if left_type is ValueType.LIST and right_type is ValueType.SET and len(right) > 1:
+        yield ORDER_OF_SETS
+    is_wrapped = unwrap_column(right) is not right or (operator in _SINGLE and is_collection(right) and len(right) == 1)
+    if (is_wrapped and not is_multi_value(left)) or unwrap_column(left) is not left:
+        only_item = unwrap_column(right) if isinstance(right, Document) else next(iter(list_values(right)), None)
+        if operator in _SINGLE or get_type(only_item) is not left_type:
+            yield SUBQUERIES
+
+
+def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:
+    are_close = math.isclose(left, right, rel_tol=1e-6)
+    if left == right == 0 and math.copysign(1, left) != math.copysign(1, right):
+        yield NEGATIVE_ZERO
+    if are_close and is_nested and (get_type(left) is not get_type(right) or str(left) != str(right)):
+        yield NUMBER_TYPES
+    kinds = {type(left), type(right)}
+    if are_close and len(kinds) == 2 and kinds <= {Float, float, Decimal}:
+        yield FRACTIONS
+
+
+def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
+    """Inspect the values that an aggregate, a grouping or an ordering gets from all records."""
+    parts = [part for value in values for part in _flatten(value)]
+    numbers = [part for part in parts if is_number(part)]
+    if operator == "ORDER" and len({get_type(value) for value in values} - {ValueType.NULL}) > 1:
+        yield MIXED_ORDER
+    if operator in ("min", "max") and len(set(map(get_type, numbers))) > 1:
+        yield NUMBER_TYPES
+    if operator in ("GROUP", "ORDER", "min", "max"):
+        for left, right in combinations(numbers, 2):
+            yield from _inspect_numbers(left, right, is_nested=True)
+    if operator == "GROUP" and any(isinstance(part, bytes) for part in parts):
+        yield BYTES
+    if operator == "avg" and any(get_type(number) in (ValueType.BYTE, ValueType.SHORT) for number in numbers):
+        yield SMALL_AVERAGE
+    if operator in ("sum", "avg"):
+        yield from _inspect_number_size(sum(abs(number) for number in numbers if type(number) is int), 1 << 31)

@@ -1,0 +1,55 @@
+"""The same generated records in the real engine and in Quiesce, with the same record ids."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+from quiesce.client import AsyncClient
+from quiesce.records import RID
+from quiesce_core.orientdb import import_database
+from tests.interop.engine import OrientDbEngine
+from tests.interop.sql_generator import INDEXES, SCHEMA, SqlGenerator
+from tests.scenarios.cluster import Cluster
+
+RECORD_COUNT = 12
+EDGE_COUNT = 14
+
+
+def fill_engine_database(engine: OrientDbEngine, database: str, seed: int) -> list[RID]:
+    """Create the schema, records and edges in an empty database of the engine. Return the ids of the records of T."""
+    for statement in SCHEMA:
+        engine.sql(database, statement)
+    rids = [
+        RID.parse(engine.sql(database, f"CREATE VERTEX {'TTU'[k % 3]} SET k = {k}")[0]["rid"])
+        for k in range(RECORD_COUNT)
+    ]
+    random = Random(seed)
+    generator = SqlGenerator(random, rids)
+    # The last record has no values.
+    for rid in rids[:-1]:
+        engine.sql(database, f"UPDATE {rid} SET {generator.assignments()}")
+    for number in range(EDGE_COUNT):
+        engine.sql(database, f"CREATE EDGE L FROM {random.choice(rids)} TO {random.choice(rids)} SET i = {number % 4}")
+    return rids
+
+
+def load_databases(engine: OrientDbEngine, cluster: Cluster, directory: Path, name: str, seed: int) -> list[RID]:
+    """Fill the engine's empty database `name`, and copy it to Quiesce as `name` and, with indexes, as `name_indexed`.
+
+    Return the ids of the records of T. The engine has no indexes, because they change its answers.
+    """
+    rids = fill_engine_database(engine, name, seed)
+    export = directory / f"{name}.json.gz"
+    engine.export_file(name, export)
+
+    async def import_copies() -> None:
+        async with AsyncClient(cluster.addresses, timeout_s=60) as client:
+            for copy in (name, f"{name}_indexed"):
+                await import_database(client, export, copy)
+            for statement in INDEXES:
+                await client.command(f"{name}_indexed", statement)
+
+    asyncio.run(import_copies())
+    return rids

@@ -1,0 +1,93 @@
+"""Generated queries give the rows of the real engine, a documented difference or an error. Indexes change nothing.
+
+`QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.sql.parser import parse_statement
+from tests.interop.engine import EngineFailed, OrientDbEngine
+from tests.interop.sql_differences import RunSelect, find_known_differences
+from tests.interop.sql_generator import SqlGenerator
+from tests.interop.sql_pair import load_databases
+from tests.interop.sql_rows import format_engine_row, format_row
+from tests.scenarios.cluster import Cluster
+
+QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
+FIRST_SEED = int(os.environ.get("SEED") or 1)
+QUERIES_PER_SEED = 1_000
+MAX_REFUSED_SHARE = 0.05
+# More would mean that the documented differences hide too much.
+MAX_EXCUSED_SHARE = 0.1
+
+
+def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
+    """Return the rows of a query here, or None if it is refused."""
+    try:
+        return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
+    except (InvalidStatement, StatementNotSupported, UnfitValue):
+        return None
+
+
+def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
+    """Return how the answers to a query relate. None stands for an error."""
+    if engine_rows is None:
+        return "failed in OrientDB"
+    if rows is None:
+        return "refused"
+    if rows == [format_engine_row(row) for row in engine_rows]:
+        return "equal"
+    return "documented" if find_known_differences(parse_statement(text), run) else "different"
+
+
+def compare_queries(
+    engine: OrientDbEngine, cluster: Cluster, directory: Path, seed: int, count: int
+) -> Iterator[tuple[str, str]]:
+    """Yield the verdict on each query of a seed, with the details."""
+    with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
+        generator = SqlGenerator(Random(seed), load_databases(engine, cluster, directory, name, seed))
+        run_select, run_indexed = partial(client.query, name), partial(client.query, f"{name}_indexed")
+        for _ in range(count):
+            text = generator.query()
+            try:
+                engine_rows = engine.sql(name, text)
+            except EngineFailed:
+                engine_rows = None
+            rows, indexed_rows = run_or_refuse(text, run_select), run_or_refuse(text, run_indexed)
+            # An index may skip the record whose value makes a scan fail.
+            if rows is not None and indexed_rows != rows:
+                yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
+                continue
+            expected = [format_engine_row(row) for row in engine_rows or ()]
+            verdict = judge_query(text, engine_rows, rows, run_select)
+            yield verdict, f"seed {seed}: {text}\n  engine: {expected}\n  here:   {rows}"
+
+
+@pytest.mark.timeout(600 + QUERY_COUNT)
+def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path: Path) -> None:
+    verdicts: Counter[str] = Counter()
+    differences = []
+    with Cluster(tmp_path / "cluster", size=1) as cluster:
+        for seed, done in enumerate(range(0, QUERY_COUNT, QUERIES_PER_SEED), FIRST_SEED):
+            count = min(QUERIES_PER_SEED, QUERY_COUNT - done)
+            for verdict, details in compare_queries(engine, cluster, tmp_path, seed, count):
+                verdicts[verdict] += 1
+                if verdict == "different":
+                    differences.append(details[:3_000])
+    print(dict(verdicts))
+    assert not differences, "\n".join(differences)
+    accepted = QUERY_COUNT - verdicts["failed in OrientDB"]
+    assert accepted >= 0.8 * QUERY_COUNT, verdicts
+    assert verdicts["refused"] <= MAX_REFUSED_SHARE * accepted, verdicts
+    assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
