@@ -206,9 +206,13 @@ def _compile_call(
     graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
     if graph_function is not None:
         start = base[0] if base else _get_current_record
-        return lambda row: graph_function(
-            start(row), [to_text(evaluate(row)) for evaluate in evaluators], context.links, context.catalog
-        )
+
+        def follow_edges(row: Row) -> Any:
+            value, labels = start(row), [to_text(evaluate(row)) for evaluate in evaluators]
+            has_records = isinstance(value, RecordRow | RID) or is_collection(value)
+            return graph_function(value, labels, context.links, context.catalog) if has_records else None
+
+        return follow_edges
     function = (METHODS if base else FUNCTIONS).get(to_lower_case(name))
     if function is None:
         raise StatementNotSupported(what=f"The method .{name}()" if base else f"The function {name}()", instead="")

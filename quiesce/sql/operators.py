@@ -103,8 +103,6 @@ def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
                 return _apply_to_floats(operator, float(left), float(right))
             case ValueType.DECIMAL:
                 decimal = _apply_to_decimals(operator, Decimal(left), Decimal(right))
-                if not decimal.is_finite():
-                    raise OverflowError
                 # Java has no negative zero.
                 return decimal or decimal.copy_abs()
         return _apply_to_int32(operator, int(left), int(right))
@@ -163,6 +161,8 @@ def _apply_to_floats(operator: str, left: float, right: float) -> float:
 
 
 def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
+    if not left.is_finite() or not right.is_finite():
+        raise OverflowError
     match operator:
         case "+":
             return _EXACT.add(left, right)

@@ -14,7 +14,7 @@ from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
 from quiesce.sql.formatting import get_column_name
-from quiesce.sql.functions import AggregateExtractor, group_rows
+from quiesce.sql.functions import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.planner import (
     MAX_SORT_ROWS,
@@ -101,7 +101,7 @@ def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
 
 def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[Row], Row]:
     """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
-    if not projections or list(projections) == [Projection(Field("@this"))]:
+    if not projections or [projection.expression for projection in projections] == [Field("@this")]:
         return lambda row: row
     columns = [
         (None, None)
@@ -391,7 +391,8 @@ class QueryExecutor:
             yield result
         if empty and not select.group_by and len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
-            yield ComputedRow({columns[0][0]: Long(0)}), []
+            no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
+            yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
     def _materialize_rows(self, rows: Iterator[Row]) -> list[Row]:
         buffered_rows: list[Row] = []

@@ -28,11 +28,12 @@ from quiesce.sql.syntax import Literal, ReplaceContent
 from quiesce.unicode import to_lower_case
 from quiesce_tools.web.record_json import SubmittedDocument, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
-from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+from quiesce_tools.web.statements import StatementExecution, SubmittedStatement, refuse_fetch_plan
 
 
 async def read_document(request: WebRequest) -> Response:
     """GET or HEAD /document/DATABASE/RID."""
+    refuse_fetch_plan(request.get_path_argument(2))
     rid = _parse_path_rid(request)
     try:
         row = await _read_record(request, rid)

@@ -85,10 +85,23 @@ async def run_command(request: WebRequest) -> Response:
     )
 
 
+def refuse_fetch_plan(fetch_plan: str) -> None:
+    """Check that a fetch plan asks for no linked records. `*:0` is OrientDB's default.
+
+    Raises:
+        StatementNotSupported: it asks for some.
+    """
+    if fetch_plan.strip() not in ("", "*:0"):
+        raise StatementNotSupported(
+            what=f"The fetch plan {fetch_plan[:50]}", instead=": select the linked fields, as in SELECT country.name"
+        )
+
+
 def _parse_statement_request(request: WebRequest, body: bytes, default_limit: int | None) -> SubmittedStatement:
     language = request.get_path_argument(1, "sql")
     if to_lower_case(language) != "sql":
         raise StatementNotSupported(what=f"the language {language[:50]}", instead=": use sql")
+    refuse_fetch_plan(request.get_path_argument(4))
     text: Any = request.get_path_argument(2)
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
@@ -97,6 +110,7 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
         except (msgspec.MsgspecError, RecursionError) as error:
             raise InvalidRequest(detail=f"the body is not a JSON object: {error}") from None
         text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")
+        refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
     elif body.strip():
         try:
             text = body.decode()

@@ -28,7 +28,6 @@ select iso from Country where areakm2 = 301230.0;
 select iso from Country where areakm2 in [468, 301230];
 select iso from Country where areakm2 > 9000000.5;
 select name from Airport where elevation = 2.0;
-select count(*) from City where at.lat = 42.50729;
 select name from City where at.lat = 42.50729d;
 select name from City where at.lat < -53 or at.lat > 70;
 select name from Country where population between 60000000 and 61000000;

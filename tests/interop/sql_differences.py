@@ -15,7 +15,7 @@ from itertools import combinations, product
 from typing import Any, TypeAlias
 
 from quiesce.errors import QuiesceError
-from quiesce.records import Document, Float
+from quiesce.records import RID, Document, Float, LinkBag
 from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, unwrap_column
 from quiesce.sql.functions import is_aggregate
 from quiesce.sql.graph import GRAPH_FUNCTIONS
@@ -48,18 +48,20 @@ NEGATIVE_ZERO = "`-0.0 = 0.0`"
 TIME_TEXTS = "a text with a time in another format than `2020-01-02 05:00:00`"
 SUBQUERIES = "a subquery, a list of one item or a document of one field in the place of a value"
 SINGLE_VALUES = "a single value after IN or CONTAINSANY"
-DOCUMENTS = "`=`, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
+DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
 ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
 TEXT_OF_OBJECTS = "text of a set, a map, a document, edges or bytes"
-BYTES = "BINARY with IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
+BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
 NULL_IN_METHODS = "`replace` of null or with null"
 SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
 MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
+BAGS = "CONTAINS a list or a subquery, on a LINKBAG"
+ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
-    TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS,
+    TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
 )  # fmt: skip
 
 _SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
@@ -73,7 +75,11 @@ _OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
 
 def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
     """Return the documented differences that can change the result of a statement on the class T."""
-    differences: set[str] = set()
+    differences = {
+        ORDERED_THIS
+        for node in _walk(statement)
+        if isinstance(node, Select) and node.order_by and node.projections == (Projection(Field("@this")),)
+    }
     for operator, operands in _list_operations(statement):
         columns = tuple(Projection(operand, str(position)) for position, operand in enumerate(operands))
         try:
@@ -117,12 +123,17 @@ def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:
             case IsDefined(operand, _):
                 yield "DEFINED", (operand,)
             case Select():
-                for projection in node.projections:
-                    if (node.group_by or node.distinct) and not is_aggregate(projection.expression):
-                        yield "GROUP", (projection.expression,)
-                    if any(ordering.expression == Field(projection.alias or "") for ordering in node.order_by):
-                        yield "ORDER", (projection.expression,)
-                yield from (("ORDER", (ordering.expression,)) for ordering in node.order_by)
+                yield from _list_keys(node)
+
+
+def _list_keys(select: Select) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield the expressions by which a query groups or orders its rows."""
+    for projection in select.projections:
+        if (select.group_by or select.distinct) and not is_aggregate(projection.expression):
+            yield "GROUP", (projection.expression,)
+        if any(ordering.expression == Field(projection.alias or "") for ordering in select.order_by):
+            yield "ORDER", (projection.expression,)
+    yield from (("ORDER", (ordering.expression,)) for ordering in select.order_by)
 
 
 def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
@@ -165,7 +176,9 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         yield NULL_IN_METHODS
     if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
         yield TIME_TEXTS
-    if operator in (*_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(isinstance(part, bytes) for part in parts):
+    if operator in ("=", "<>", *_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(
+        isinstance(part, bytes) for part in parts
+    ):
         yield BYTES
     if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(_is_unordered, parts)):
         by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
@@ -176,7 +189,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     if operator == "[]" and (
         isinstance(first, Document)
         or (isinstance(values[1], bool) and isinstance(first, dict))
-        or (isinstance(values[1], str) and any(get_type(part) is ValueType.LINK for part in parts))
+        or (isinstance(values[1], str) and any(isinstance(part, RID | Document) for part in parts))
     ):
         yield DOCUMENTS
     if operator in ("asinteger", "aslong", "asfloat", "asdecimal", "asboolean", "if"):
@@ -191,6 +204,8 @@ def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
 def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
     if operator in ("IN", "NOT IN", "CONTAINSANY") and not is_collection(right) and right is not None:
         yield SINGLE_VALUES
+    if operator == "CONTAINS" and isinstance(left, LinkBag) and is_collection(right):
+        yield BAGS
     for one_side, other_side in product(_flatten(left), _flatten(right)):
         is_nested = one_side is not left or other_side is not right
         yield from _inspect_pair(operator, one_side, other_side, is_nested=is_nested)
@@ -247,6 +262,8 @@ def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
             yield from _inspect_numbers(left, right, is_nested=True)
     if operator == "GROUP" and any(isinstance(part, bytes) for part in parts):
         yield BYTES
+    if operator == "GROUP" and any(isinstance(part, Document) for part in parts):
+        yield DOCUMENTS
     if operator == "avg" and any(get_type(number) in (ValueType.BYTE, ValueType.SHORT) for number in numbers):
         yield SMALL_AVERAGE
     if operator in ("sum", "avg"):

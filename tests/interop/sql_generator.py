@@ -79,7 +79,8 @@ _POSTFIX_FORMS = {
     "text": (
         "{text_}.toUpperCase()", "{text_}.toLowerCase()", "{text_}.trim()", "{text_}.left({index})",
         "{text_}.right({index})", "{text_}.substring({index})", "{text_}.substring({index}, {index})",
-        "{text_}.charAt(0)", "{text_}.replace({text!}, {text!})", "{text_}.append({scalar})", "{text_}.prefix({scalar})",
+        "{text_}.charAt(0)", "{text_}.replace({text!}, {text!})", "{text_}.append({scalar})",
+        "{text_}.prefix({scalar})",
         "{any_}.asString()", "{scalar_}.asString()", "{texts_}[{index}]", "{document_}.s", "{link_}.s", "{link_}['s']",
         "@class", "{link_}.@class",
     ),
@@ -100,7 +101,8 @@ _POSTFIX_FORMS = {
 }  # fmt: skip
 _OPERATOR_FORMS = {
     "integer": (
-        "{integer} + {integer}", "{integer} - {integer}", "{integer} * {integer}", "{integer_} % 3", "({integer} + 1) * 2",
+        "{integer} + {integer}", "{integer} - {integer}", "{integer} * {integer}", "{integer_} % 3",
+        "({integer} + 1) * 2",
     ),
     "fraction": (
         "{fraction} + {number}", "{number} - {fraction}", "{number} * {fraction}", "{number} / {number}",
@@ -115,7 +117,8 @@ _OPERATOR_FORMS = {
 _CONDITION_FORMS = (
     "{any} IS NULL", "{any} IS NOT NULL", "{field} IS DEFINED", "{field} IS NOT DEFINED", "{text} LIKE {like}",
     "{any} LIKE {like}", "{text} MATCHES {regex}", "{text} CONTAINSTEXT {text}", "{map} CONTAINSKEY {text!}",
-    "{map} CONTAINSVALUE {integer}", "{links} CONTAINS ({condition})", "{documents} CONTAINS (i {comparator} {integer!})",
+    "{map} CONTAINSVALUE {integer}", "{links} CONTAINS ({condition})",
+    "{documents} CONTAINS (i {comparator} {integer!})",
     "@this INSTANCEOF 'U'", "@this INSTANCEOF T", "{number} {comparator} {number}", "{any} {comparator} {any}",
     "{scalar} {comparator} {scalar}", "i = {integer!} AND s = {text!}", "k IN [{index}, 9, {index}]",
 )  # fmt: skip

@@ -70,7 +70,8 @@ def _plain_row(row: Any) -> dict[str, Any]:
 
 
 def _engine_row(row: dict[str, Any]) -> dict[str, Any]:
-    fields = {name: _engine_value(value) for name, value in row["fields"].items()}
+    # The engine sometimes returns the columns that it has made for ORDER BY.
+    fields = {name: _engine_value(value) for name, value in row["fields"].items() if not name.startswith("_$$$")}
     return {"rid": row["rid"], "class": row.get("class"), **fields} if "rid" in row else fields
 
 

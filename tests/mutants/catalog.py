@@ -637,6 +637,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"reserved_key_error(body)": "None"},
     ),
     Mutant(
+        "dictionary-index-answers-queries",
+        breaks="P18: an index hides records",
+        kill="pytest tests/unit/quiesce/sql/test_values.py",
+        where="quiesce.sql.planner:_plan_index_lookup",
+        changes={'"DICTIONARY"': '"NOTHING"'},
+    ),
+    Mutant(
+        "number-literal-loses-digits",
+        breaks="P18: 1234567.89 is stored as 1234567.9",
+        kill="pytest tests/unit/quiesce/sql/test_values.py",
+        where="quiesce.sql.syntax_builder:_parse_float",
+        changes={"float(single.format_shortest()) == double": "True"},
+    ),
+    Mutant(
         "like-wildcard-matches-line-end",
         breaks="P18: LIKE finds records that OrientDB does not find",
         kill="pytest tests/unit/quiesce/sql/test_patterns.py",

@@ -131,6 +131,12 @@ def operation(kind: str, record: dict[str, Any]) -> dict[str, Any]:
     return {"type": kind, "record": record}
 
 
+def test_fetch_plans_are_refused(web: Web) -> None:
+    for path in ("/document/shop/9:0/lk:1", "/query/shop/sql/SELECT%201/20/*:-1"):
+        assert "The fetch plan" in str(web.ask("GET", path)[1])
+    assert web.ask("GET", "/query/shop/sql/SELECT%201/20/*:0")[0] == 200
+
+
 def test_exactly_one_concurrent_update_wins_per_version(web: Web) -> None:
     created = web.ask("POST", "/document/shop", {"@class": "Counter", "n": 0})[1]
     path = f"/document/shop/{created['@rid'][1:]}"
