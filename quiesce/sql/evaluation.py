@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
@@ -284,11 +285,17 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
     field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
     if not field_names or operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
-    ignores_case = context.catalog.ignores_case
+    catalog = context.catalog
+
+    @cache
+    def ignores_case(class_name: str | None) -> bool:
+        # As in OrientDB: the first side that is a property decides.
+        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
+        return bool(declared) and catalog.ignores_case(class_name, declared[0])
 
     def compare_with_collation(row: Row) -> bool:
         left_value, right_value = left(row), right(row)
-        if any(ignores_case(row.class_name, name) for name in field_names):
+        if ignores_case(row.class_name):
             left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
         return test(left_value, right_value)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 from quiesce.errors import UnfitValue
@@ -221,6 +222,10 @@ class Aggregate:
         self._value = value if compare_values(value, extreme) == order else extreme
         if is_number(value):
             self._value = _cast(self._value, get_wider_type(value, extreme))
+        if isinstance(value, Decimal) and isinstance(extreme, Decimal):
+            # As in OrientDB: the result has as many decimal places as any value. Adding a zero such as 0.00 does that.
+            total = apply_arithmetic("+", value, extreme)
+            self._value = apply_arithmetic("+", self._value, apply_arithmetic("-", total, total))
 
     def compute_result(self) -> Any:
         """Return the result. Without values it is null, except that a count and a sum are 0."""

@@ -36,7 +36,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.sql.values import is_multi_value, list_values
+from quiesce.sql.values import is_multi_value
 
 RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
 
@@ -50,18 +50,20 @@ SUBQUERIES = "a subquery, a list of one item or a document of one field in the p
 SINGLE_VALUES = "a single value after IN or CONTAINSANY"
 DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
 ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
-TEXT_OF_OBJECTS = "text of a set, a map, a document, edges or bytes"
+TEXT_OF_OBJECTS = "text of a set, a map, a document, a link or bytes"
 BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
 NULL_IN_METHODS = "`replace` of null or with null"
 SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
 MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
+NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
 BAGS = "CONTAINS a list or a subquery, on a LINKBAG"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
+    NULL_CHAINS,
 )  # fmt: skip
 
 _SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
@@ -108,6 +110,8 @@ def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:
         match node:
             case Comparison(operator, left, right) | Arithmetic(operator, left, right):
                 yield str(operator), (left, right)
+                if isinstance(node, Arithmetic) and (isinstance(left, Arithmetic) or isinstance(right, Arithmetic)):
+                    yield "CHAIN", (node,)
             case Between(operand, low, high):
                 yield from (("BETWEEN", (operand, bound)) for bound in (low, high))
             case MethodCall(base, name, arguments):
@@ -160,7 +164,7 @@ def _is_unordered(value: Any) -> bool:
 
 
 def _has_own_text(value: Any) -> bool:
-    return any(_is_unordered(part) or isinstance(part, Document | bytes) for part in _flatten(value))
+    return any(_is_unordered(part) or isinstance(part, Document | RID | bytes) for part in _flatten(value))
 
 
 def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
@@ -168,10 +172,9 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     parts = [part for value in values for part in _flatten(value)]
     if operator in (*_SINGLE, *_MEMBERSHIP):
         yield from _inspect_comparison(operator, *values)
-    if operator in _ON_TEXTS and any(map(_has_own_text, values)):
-        yield TEXT_OF_OBJECTS
-    if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
-        yield SURROGATES
+    yield from _inspect_texts(operator, values)
+    if operator == "CHAIN" and first is None:
+        yield NULL_CHAINS
     if operator == "replace" and any(value is None for value in values):
         yield NULL_IN_METHODS
     if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
@@ -196,6 +199,13 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         yield from _inspect_number_size(first, 1 << 31)
 
 
+def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
+    if operator in _ON_TEXTS and any(map(_has_own_text, values)):
+        yield TEXT_OF_OBJECTS
+    if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
+        yield SURROGATES
+
+
 def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
     if is_number(value) and not -limit <= value < limit:
         yield OVERFLOW
@@ -208,10 +218,11 @@ def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
         yield BAGS
     for one_side, other_side in product(_flatten(left), _flatten(right)):
         is_nested = one_side is not left or other_side is not right
-        yield from _inspect_pair(operator, one_side, other_side, is_nested=is_nested)
+        yield from _inspect_pair(operator, one_side, other_side, right, is_nested=is_nested)
 
 
-def _inspect_pair(operator: str, left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:
+def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested: bool) -> Iterator[str]:
+    """Inspect two values that a comparison may compare. `whole` is its right operand, which contains `right`."""
     left_type, right_type = get_type(left), get_type(right)
     if left is None or right is None:
         return
@@ -225,17 +236,24 @@ def _inspect_pair(operator: str, left: Any, right: Any, *, is_nested: bool) -> I
         yield from _inspect_number_size(left, 1 << 7)
     if left_type in _TIMES and isinstance(right, str) and _OTHER_TIME_TEXT.fullmatch(right):
         yield TIME_TEXTS
-    if isinstance(left, str) and _has_own_text(right):
+    if isinstance(left, str) and not isinstance(right, RID) and _has_own_text(right):
         yield TEXT_OF_OBJECTS
     if isinstance(left, Document) and isinstance(right, dict):
         yield DOCUMENTS
     if left_type is ValueType.LIST and right_type is ValueType.SET and len(right) > 1:
         yield ORDER_OF_SETS
-    is_wrapped = unwrap_column(right) is not right or (operator in _SINGLE and is_collection(right) and len(right) == 1)
-    if (is_wrapped and not is_multi_value(left)) or unwrap_column(left) is not left:
-        only_item = unwrap_column(right) if isinstance(right, Document) else next(iter(list_values(right)), None)
-        if operator in _SINGLE or get_type(only_item) is not left_type:
-            yield SUBQUERIES
+    if (
+        is_collection(right)
+        and len(right) == 1
+        and not is_multi_value(left)
+        and (operator in _SINGLE or right is not whole)
+    ):
+        yield SUBQUERIES
+    column = unwrap_column(right)
+    if unwrap_column(left) is not left or (
+        column is not right and (get_type(column) is not left_type or is_multi_value(left))
+    ):
+        yield SUBQUERIES
 
 
 def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:

@@ -26,7 +26,7 @@ FIELDS = {
     "emb": "document",
     "items": "documents",
     # It has no property.
-    "x": "any",
+    "x": "mixed",
 }
 _PROPERTIES = (
     "k INTEGER", "b BOOLEAN", "y BYTE", "h SHORT", "i INTEGER", "l LONG", "f FLOAT", "d DOUBLE", "m DECIMAL",
@@ -62,7 +62,7 @@ _RARE_LITERALS = {
     ),
 }  # fmt: skip
 _SCALAR_KINDS = ("boolean", "integer", "integer", "fraction", "text", "text", "time", "link")
-_KINDS = (*_SCALAR_KINDS, "integer", "fraction", "text", *dict.fromkeys(FIELDS.values()))
+_KINDS = (*_SCALAR_KINDS, *_SCALAR_KINDS, "fraction", "texts", "integers", "links", *dict.fromkeys(FIELDS.values()))
 _ITEM_KINDS = {"texts": "text", "integers": "integer", "links": "link", "documents": "document"}
 _COMPARATORS = ("=", "=", "=", "<>", "!=", "<", "<=", ">", ">=")
 
@@ -188,7 +188,7 @@ class SqlGenerator:
         if kind == "document":
             text = choose(("", f', "s": {self.literal("text", rare=0)}', f', "s": {self.literal("text", rare=0)}'))
             return f'{{"@type": "d", "i": {choose(_SMALL_INTEGERS)}{text}}}'
-        if kind == "any":
+        if kind == "mixed":
             return self.literal(choose(("boolean", "integer", "fraction", "text", "texts")), rare=rare)
         choices = {
             "boolean": ("true", "false"),
@@ -320,8 +320,10 @@ class SqlGenerator:
                 order = f"ORDER BY v {choose(('ASC', 'DESC'))}, k{choose(('', ' DESC'))}"
                 return f"SELECT k, {self.expression('scalar', 1)} AS v {source} {order}{self._generate_page()}"
             case "distinct":
-                return f"SELECT DISTINCT {self.expression(depth=1)} AS v {source}"
+                # OrientDB reads `DISTINCT (` as the call of a function.
+                return f"SELECT DISTINCT {self._generate_postfix(self._resolve_kind(None), 1)} AS v {source}"
             case "expand":
                 return f"SELECT expand({self.expression(choose(('list', 'list', 'link', 'any')), 1)}) {source}"
         columns = choose(("", "*", "@this", "*, 1 AS z", "@rid, @class, s", "lk.s, tags[0], i + 1, s.length()"))
-        return f"SELECT {columns} {source} ORDER BY {self._generate_field('text')}, k{self._generate_page()}"
+        order = f" ORDER BY {self._generate_field('text')}, k" * self._chance(0.5)
+        return f"SELECT {columns} {source}{order}{self._generate_page()}"

@@ -16,6 +16,7 @@ from quiesce_tools.cli.console.session import ConsoleSession
 
 # Rows, each as text; or how many records were changed.
 Outcome = list[str] | int
+_NO_RID = "#-1:-1"
 
 
 def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
@@ -72,7 +73,7 @@ def _plain_row(row: Any) -> dict[str, Any]:
 def _engine_row(row: dict[str, Any]) -> dict[str, Any]:
     # The engine sometimes returns the columns that it has made for ORDER BY.
     fields = {name: _engine_value(value) for name, value in row["fields"].items() if not name.startswith("_$$$")}
-    return {"rid": row["rid"], "class": row.get("class"), **fields} if "rid" in row else fields
+    return {"rid": row["rid"], "class": row.get("class"), **fields} if row.get("rid", _NO_RID) != _NO_RID else fields
 
 
 def _typed(value: Any) -> list[Any]:
