@@ -141,7 +141,8 @@ def convert(value: Any, target: ValueType, zone: tzinfo = UTC) -> Any:
         ValueError: the table has no entry for the two types, or the value does not fit the target.
     """
     source = get_type(value)
-    if value is None or (source is target and type(value) is not int):
+    # A large integer may need another class, although its type is right.
+    if value is None or (source is target and (isinstance(value, bool) or not isinstance(value, int))):
         return value
     conversion = CONVERSIONS.get((source, target))
     if conversion is None:

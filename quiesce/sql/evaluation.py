@@ -14,7 +14,14 @@ from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number
 from quiesce.sql.functions import FUNCTIONS, METHODS
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.operators import COMPARISONS, SINGLE_VALUE_OPERATORS, apply_arithmetic, is_between, negate_number
+from quiesce.sql.operators import (
+    COMPARISONS,
+    SINGLE_VALUE_OPERATORS,
+    apply_arithmetic,
+    compile_membership_test,
+    is_between,
+    negate_number,
+)
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     CONDITIONS,
@@ -42,6 +49,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
+from quiesce.sql.values import list_values
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[Row], Any]
@@ -138,6 +146,8 @@ def _compile_map(entries: tuple[tuple[str, Expression], ...], context: Evaluatio
 def _compile_field(name: str) -> Evaluator:
     if name[:1] == "$":
         raise StatementNotSupported(what=f"The variable {name}", instead="")
+    if name == "@this":
+        return lambda row: row.get(name) or Document(row.items())
     return lambda row: row.get(name)
 
 
@@ -209,7 +219,8 @@ def _compile_call(
         start = base[0] if base else _get_current_record
 
         def follow_edges(row: Row) -> Any:
-            value, labels = start(row), [to_text(evaluate(row)) for evaluate in evaluators]
+            value = start(row)
+            labels = [to_text(label) for evaluate in evaluators for label in list_values(evaluate(row))]
             has_records = isinstance(value, RecordRow | RID) or is_collection(value)
             return graph_function(value, labels, context.links, context.catalog) if has_records else None
 
@@ -281,6 +292,9 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
     left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
     if operator is Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
+    if operator in (Comparator.IN, Comparator.NOT_IN) and _is_constant_list(expression.right):
+        is_member = compile_membership_test(right(ComputedRow({})))
+        return lambda row: is_member(left(row)) is (operator is Comparator.IN)
     test = COMPARISONS[operator]
     field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
     if not field_names or operator not in SINGLE_VALUE_OPERATORS:
@@ -300,6 +314,12 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
         return test(left_value, right_value)
 
     return compare_with_collation
+
+
+def _is_constant_list(expression: Expression) -> bool:
+    if isinstance(expression, ListLiteral):
+        return all(isinstance(item, Literal) for item in expression.items)
+    return isinstance(expression, Subquery)
 
 
 def _lower_case_value(value: Any) -> Any:

@@ -225,14 +225,24 @@ def _contains_item(value: Any, operand: Any) -> bool:
 
 
 def _is_in_collection(value: Any, collection: Any) -> bool:
-    # A fast path for the usual case, which avoids the comparison with each item.
-    if isinstance(value, str | RID) and is_collection(collection) and value in collection:
-        return True
+    if value is None:
+        # As in OrientDB: only a set finds null.
+        return get_type(collection) is ValueType.SET and None in collection
     # A collection matches as a whole, or by any of its items.
     candidates = [value, *list_values(value)] if is_multi_value(value) else [value]
     return any(
         are_equal(unwrap_column(candidate), item) for item in list_values(collection) for candidate in candidates
     )
+
+
+def compile_membership_test(collection: list[Any]) -> Callable[[Any], bool]:
+    """Return a function for `value IN collection`. It needs no loop if the value and all items have one simple type."""
+    items = [item for item in map(unwrap_column, collection) if item is not None]
+    item_types = set(map(type, items))
+    if len(item_types) != 1 or not item_types <= {str, int, Long, RID}:
+        return lambda value: _is_in_collection(value, collection)
+    keys = frozenset(items)
+    return lambda value: value in keys if type(value) in item_types else _is_in_collection(value, collection)
 
 
 def _make_items_test(quantifier: Callable[[Any], bool]) -> Callable[[Any, Any], bool]:

@@ -99,7 +99,7 @@ from quiesce.unicode import to_lower_case
 Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
 # More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
 _MAX_ROW_COUNT = 1 << 61
@@ -173,7 +173,12 @@ def _unquote_string(text: str) -> str:
 
     def decode_escape(match: re.Match[str]) -> str:
         escape = match[1]
-        return chr(int(escape[1:], 16)) if len(escape) == 5 else _ESCAPES.get(escape, escape)
+        if len(escape) == 5:
+            return chr(int(escape[1:], 16))
+        if escape not in _ESCAPES:
+            # Without the backslash, a regular expression would silently match other texts.
+            raise InvalidStatement(line=1, column=1, found=match[0], expected="two backslashes for one in a text")
+        return _ESCAPES[escape]
 
     unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
     # JSON writes a character above U+FFFF as two escapes.
@@ -426,9 +431,8 @@ class SyntaxBuilder:
     def false_value(self) -> str:
         return "false"
 
-    def number_value(self, *sign_and_number: Any) -> str:
-        *sign, number = sign_and_number
-        return "".join(sign) + str(number.value)
+    def number_value(self, *sign_and_digits: Token) -> str:
+        return "".join(sign_and_digits).rstrip("lLfFdD")
 
     def text_value(self, token: Token) -> str:
         return _unquote_string(token)

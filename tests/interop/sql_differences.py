@@ -82,7 +82,10 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         for node in _walk(statement)
         if isinstance(node, Select) and node.order_by and node.projections == (Projection(Field("@this")),)
     }
+    has_star = any(node == Projection(Star()) for node in _walk(statement))
     for operator, operands in _list_operations(statement):
+        if operator == "INSTANCEOF" and has_star:
+            differences.add(DEFINED_PATHS)
         columns = tuple(Projection(operand, str(position)) for position, operand in enumerate(operands))
         try:
             rows = [[value for _, value in row.items()] for row in run_select(Select(columns, ClassTarget("T")))]

@@ -82,7 +82,7 @@ _POSTFIX_FORMS = {
         "{text_}.charAt(0)", "{text_}.replace({text!}, {text!})", "{text_}.append({scalar})",
         "{text_}.prefix({scalar})",
         "{any_}.asString()", "{scalar_}.asString()", "{texts_}[{index}]", "{document_}.s", "{link_}.s", "{link_}['s']",
-        "@class", "{link_}.@class",
+        "@class", "{link_}.@class", "@this.s",
     ),
     "time": ("{time_}.asDateTime()", "{scalar_}.asDateTime()", "{link_}.t"),
     "link": ("{link_}.lk", "{links_}[{index}]", "@rid", "{link_}.@rid"),
@@ -92,7 +92,8 @@ _POSTFIX_FORMS = {
     ),
     "integers": ("{links_}.i", "{documents_}.i", "{map_}.values()", "{integers_}.asSet()", "[{integer}]", "outE().i"),
     "links": (
-        "out()", "in('L')", "both()", "out('L').out()", "outE('L').inV()", "inE().outV()", "bothE()", "{link_}.out()",
+        "out()", "in('L')", "out(['L', 'M'])", "both()",
+        "out('L').out()", "outE('L').inV()", "inE().outV()", "bothE()", "{link_}.out()",
         "{links_}[{condition}]", "{links_}.lk", "{links_}.asSet()", "outE().bothV()", "out_L",
     ),
     "map": ("{link_}.map",),

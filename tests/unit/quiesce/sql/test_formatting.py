@@ -175,7 +175,7 @@ def evaluate_reference(expression: Expression, row: dict[str, Any]) -> Any:
                 Comparison(Comparator.GREATER_OR_EQUAL, operand, low),
                 Comparison(Comparator.LESS_OR_EQUAL, operand, high),
             )
-            return all(evaluate_reference(end, row) for end in ends)
+            return evaluate_reference(operand, row) is not None and all(evaluate_reference(end, row) for end in ends)
         case Comparison(Comparator.IN, left, ListLiteral(items)):
             return any(evaluate_reference(Comparison(Comparator.EQUAL, left, item), row) for item in items)
         case Comparison(operator, left, right):
@@ -187,7 +187,7 @@ def _compare_reference(operator: Comparator, left: Any, right: Any) -> bool:
     if operator is Comparator.NOT_EQUAL:
         return not _compare_reference(Comparator.EQUAL, left, right)
     if left is None or right is None:
-        return False
+        return left is right and operator in (Comparator.LESS_OR_EQUAL, Comparator.GREATER_OR_EQUAL)
     if isinstance(left, str):
         right = str(right)
     elif isinstance(right, str):

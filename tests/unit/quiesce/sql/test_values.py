@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import AnswerTooLarge, StatementNotSupported, UnfitValue
+from quiesce.errors import AnswerTooLarge, InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
 from quiesce.sql.conversion import ValueType, convert, get_type
 from quiesce.sql.functions import FUNCTIONS, METHODS, Aggregate
@@ -24,7 +24,7 @@ from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
 
 MORNING = datetime(2020, 1, 2, 5, tzinfo=UTC)
 SAMPLES = (
-    None, True, Byte(1), Short(300), 1, -(1 << 31), Long(1 << 62), 1 << 200, Float(0.1), Float(math.nan), 1e300,
+    None, True, Byte(1), Short(300), 1, -(1 << 31), Long(1 << 62), Long(1 << 200), Float(0.1), Float(math.nan), 1e300,
     math.inf, 0.0, Decimal("19.99"), Decimal("1e9999"), "", "1", "a", "2020-01-02", "2020-02-30", "#1:2",
     date(2020, 1, 2), MORNING, Instant(1 << 60), b"a", RID(1, 2), [], [1], [None, "a"], {1, "a"}, EmbeddedSet([[1]]),
     LinkBag([RID(1, 2)]), {"a": 1}, Document(a=1),
@@ -138,13 +138,18 @@ def test_rows_keep_their_record(samples: MemoryDatabase) -> None:
         "select from T group by k",
         "select from T fetchplan *:1",
         "select from T where t > '2020-02-30'",
+        "select from T where s matches '\\d'",
         "select s.left('x') from T",
         "select 3000000000.asInteger()",
     ],
 )
 def test_form_without_a_meaning_is_refused(samples: MemoryDatabase, text: str) -> None:
-    with pytest.raises((StatementNotSupported, UnfitValue)):
+    with pytest.raises((InvalidStatement, StatementNotSupported, UnfitValue)):
         samples.run(text)
+
+
+def test_limits_of_properties_keep_their_digits() -> None:
+    assert parse_statement("alter property T.d min -0.1").value == "-0.1"
 
 
 def test_keywords_are_names() -> None:
