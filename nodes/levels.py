@@ -19,6 +19,8 @@ FIRST_LEVEL = 1
 CHECKSUMS_LEVEL = 3
 # From this level on, all members fold case with the same tables, and `ci` indexes are rebuilt.
 UNICODE_LEVEL = 3
+# From this level on, the new records of a write may have temporary ids.
+TEMPORARY_IDS_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,

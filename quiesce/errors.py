@@ -1021,6 +1021,16 @@ class StatementTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
     """The statement needs too much memory: the limit is {limit} {unit} for {purpose}. To stay below it, {remedy}."""
 
 
+class InvalidTransaction(NotApplied, status=Status.INVALID_ARGUMENT):
+    """Wrong use of a transaction or a script: {detail}."""
+
+
+class TransactionAborted(NotApplied, status=Status.ABORTED):
+    """The view of the transaction has ended: {cause}. Nothing of the transaction was applied. Roll it back, and begin
+    again.
+    """
+
+
 class NoDatabaseChosen(QuiesceError, status=Status.FAILED_PRECONDITION):
     """No database is selected. Select one with USE name. LIST DATABASES shows all databases."""
 

@@ -435,6 +435,20 @@ class Proposer:
         if self.disk_full_error is not None:
             raise type(self.disk_full_error)(**self.disk_full_error.fields)
 
+    def check_level(self, command: peer_pb2.Command) -> None:
+        """Set the level of a command, and check that the cluster has it.
+
+        Raises:
+            LevelTooLow: a member may be unable to apply the command.
+            NotLeader, NoLeader, Overloaded: the level is too low here, but this node cannot propose anyway.
+        """
+        try:
+            set_and_check_level(command, self._level())
+        except LevelTooLow:
+            # Only the leader's level counts. A node that joins has the first level until it has received the state.
+            self._consensus.check_can_propose()
+            raise
+
     async def propose(self, *, timeout_s: float, **command: Any) -> peer_pb2.Outcome:
         """Propose one command, named as in `Command`, and return its outcome.
 
@@ -448,12 +462,7 @@ class Proposer:
         if needs_space and self.disk_full_error is not None:
             self.check_accepts_writes()
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
-        try:
-            set_and_check_level(proposed, self._level())
-        except LevelTooLow:
-            # Only the leader's level counts. A node that joins has the first level until it has received the state.
-            self._consensus.check_can_propose()
-            raise
+        self.check_level(proposed)
         if needs_space:
             self.growth_bytes += proposed.ByteSize()
         return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))

@@ -35,6 +35,7 @@ from quiesce.limits import (
     RECORD_BYTES,
     count_operations,
 )
+from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2, record_pb2
@@ -193,6 +194,11 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             if target is None or (target == "class_name" and not create.class_name):
                 raise InvalidRequest(detail=f"operation {operation_index}: the record cluster or the class is missing")
             validate_rid(f"operation {operation_index}", create.cluster, create.position)
+            if create.temporary_id and not is_valid_temporary_id(create.temporary_id):
+                raise InvalidRequest(
+                    detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id; "
+                    "an example is #12:-2"
+                )
             return (len(create.body),)
         case "update":
             validate_rid(f"operation {operation_index}", operation.update.cluster, operation.update.position)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Executor
 
+from nodes.levels import TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
 from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
 from nodes.store.schema import DatabaseSchema
+from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import WriteRequest, WriteResponse
 from quiesce_core.server.calls import Context
 
@@ -33,7 +35,11 @@ class WriteHandler:
     def validate_and_encode(self, request: WriteRequest) -> bytes:
         """Check the session and the operations of a write, but not its index keys. Return its bytes for the log."""
         self._reads.check_session_owner(request)
-        return validate_and_encode_write(request)
+        encoded = validate_and_encode_write(request)
+        # Each temporary id contains these bytes. The search is much faster than the loop over the operations.
+        if b":-" in encoded and any(operation.create.temporary_id for operation in request.operations):
+            self._proposals.check_level(Command(level=TEMPORARY_IDS_LEVEL))
+        return encoded
 
     def find_schema_for_key_check(self, request: WriteRequest) -> DatabaseSchema | None:
         """Return the schema if the index keys of a write may exceed their limit. Such a write needs `execute`."""

@@ -7,6 +7,7 @@ another record can get it in the same request, in any order.
 from __future__ import annotations
 
 import operator
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -27,13 +28,16 @@ from quiesce.errors import (
     InvalidDocument,
     InvalidRequest,
     PositionTaken,
+    RecordTooLarge,
     StaleVersion,
     UnknownClass,
     UnknownRecord,
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
-from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION
+from quiesce.limits import RECORD_BYTES
+from quiesce.records.temporary_ids import replace_temporary_ids
+from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION, RID
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import (
     Create,
@@ -80,10 +84,11 @@ def apply_write_request(
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
-            DatabaseImporting, DatabaseNotImporting, BatchTooLarge, EngineCluster.
+            DatabaseImporting, DatabaseNotImporting, BatchTooLarge, RecordTooLarge, EngineCluster.
     """
     writer = _WriteApplier(write_set, schema, log_index, response, level)
     if not writer.try_native_creates(request, encoded):
+        writer.assign_final_ids(request)
         for operation in request.operations:
             writer.apply(operation)
         if schema.message.indexes:
@@ -107,6 +112,8 @@ class _WriteApplier:
         self.response.index = log_index
         self.indexes = IndexChanges()
         self.level = level
+        # The ids of the new records by their temporary ids.
+        self.final_ids: dict[str, RID] = {}
         self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
 
     def try_native_creates(self, request: WriteRequest, encoded: bytes) -> bool:
@@ -135,6 +142,32 @@ class _WriteApplier:
             self._mark_page_changed(cluster, page << PAGE_SHIFT)
         return True
 
+    def assign_final_ids(self, request: WriteRequest) -> None:
+        """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
+        if not any(operation.create.temporary_id for operation in request.operations):
+            return
+        created_counts: Counter[int] = Counter()
+        for create in (operation.create for operation in request.operations if operation.HasField("create")):
+            by_class = create.WhichOneof("place") == "class_name"
+            cluster = self.schema.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
+            if cluster is None:
+                raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and holds no records")
+            if create.temporary_id in self.final_ids:
+                raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
+            if create.temporary_id:
+                next_position, _ = self.write_set.get_counter(self.schema.id, cluster)
+                self.final_ids[create.temporary_id] = RID(cluster, next_position + created_counts[cluster])
+            created_counts[cluster] += 1
+
+    def _resolve_links(self, body: bytes, kind: int) -> bytes:
+        """Return the body of a document with final ids in place of temporary ones. A blob stays as it is."""
+        if not self.final_ids or kind != _DOCUMENT:
+            return body
+        body = replace_temporary_ids(body, self.final_ids)
+        if len(body) > RECORD_BYTES:
+            raise RecordTooLarge(size=len(body), limit=RECORD_BYTES)
+        return body
+
     def apply(self, operation: Operation) -> None:
         """Apply one operation."""
         kind = operation.WhichOneof("operation")
@@ -153,7 +186,7 @@ class _WriteApplier:
 
     def create_record(self, create: Create) -> None:
         schema, write_set = self.schema, self.write_set
-        body, kind = create.body, create.kind
+        body, kind = self._resolve_links(create.body, create.kind), create.kind
         if schema.importing:
             raise DatabaseImporting(database=schema.name)
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
@@ -236,7 +269,7 @@ class _WriteApplier:
         cluster, position = update.cluster, update.position
         expected_version = update.expected_version if update.HasField("expected_version") else None
         key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
-        body = update.body
+        body = self._resolve_links(update.body, kind)
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
             class_name = self.check_body(body, location)

@@ -29,8 +29,10 @@ from quiesce.records import RID, Record
 from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
+    from quiesce.client.transactions import Transaction
     from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
+    from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
 
 
@@ -329,6 +331,19 @@ class Client(BlockingClient[AsyncClient]):
         from quiesce.client.statements import execute_command
 
         return execute_command(self._async_client, self._thread, database, statement, values, parameters)
+
+    def transaction(self, database: str) -> Transaction:
+        """Return a transaction of SQL statements, for `with`. Transaction describes it."""
+        from quiesce.client.transactions import Transaction
+
+        return Transaction(self._async_client, self._thread, database)
+
+    def open_script_session(self, database: str) -> ScriptSession:
+        """Return a session that runs parsed statements with variables and transactions, as the console does."""
+        from quiesce.client.statements import ClientDatabase
+        from quiesce.sql.scripts import ScriptSession
+
+        return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
 
     get = make_blocking_method(AsyncClient.get)
     write = make_blocking_method(AsyncClient.write)

@@ -38,6 +38,7 @@ Response = TypeVar("Response")
 
 if TYPE_CHECKING:
     from quiesce.client.statements import NodeView
+    from quiesce.client.transactions import AsyncTransaction
     from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
@@ -336,7 +337,8 @@ class AsyncClient:
     ) -> CommandResult:
         """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
 
-        The arguments are those of `query`. docs/sql.md says what is atomic.
+        The arguments are those of `query`. docs/sql.md says what is atomic. A text that begins with BEGIN or LET is a
+        script, such as `BEGIN; ...; COMMIT RETRY 10`. The rows of its RETURN are `rows` of the result.
 
         Raises:
             InvalidStatement, WrongParameters, UnfitValue, DuplicateKey, ...: nothing was changed.
@@ -349,6 +351,12 @@ class AsyncClient:
         return await thread.run_statement(
             lambda: execute_command(self, thread, database, statement, values, parameters)
         )
+
+    def transaction(self, database: str) -> AsyncTransaction:
+        """Return a transaction of SQL statements, for `async with`. AsyncTransaction describes it."""
+        from quiesce.client.transactions import AsyncTransaction
+
+        return AsyncTransaction(self, database)
 
     # --- databases and their schema
 

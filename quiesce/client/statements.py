@@ -24,8 +24,10 @@ from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parser import is_script, parse_script, parse_statement
+from quiesce.sql.record_writes import RecordWrite, send_record_writes
 from quiesce.sql.rows import Row
+from quiesce.sql.scripts import check_script, run_script
 from quiesce.sql.syntax import Select
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database, SchemaChange
@@ -74,7 +76,7 @@ def execute_query(
     named_values: Mapping[str, Any] | None = None,
 ) -> Generator[Row]:
     """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
-    return run_query(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
+    return run_query(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
 
 
 def execute_command(
@@ -85,11 +87,16 @@ def execute_command(
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
 ) -> CommandResult:
-    """Parse and run a statement that changes something. AsyncClient.command describes the arguments and errors."""
-    return run_command(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
+    """Parse and run a statement that changes something, or a script. AsyncClient.command has the details."""
+    if isinstance(statement, str) and is_script(statement):
+        statements = parse_script(statement, Parameters(values, named_values))
+        check_script(statements)
+        return run_script(ClientDatabase(client, loop, database), statements)
+    return run_command(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
 
 
-def _parse_statement(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
+def parse_argument(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
+    """Return the syntax tree for the argument `statement` of a client, which is a text or already a tree."""
     if isinstance(statement, str) and statement.strip():
         return parse_statement(statement, parameters=Parameters(values, named_values))
     if not is_dataclass(statement):
@@ -179,31 +186,40 @@ def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
 
 
 class ClientDatabase:
-    """The database of one statement, as `quiesce.sql` uses it (`DatabaseAccess`)."""
+    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`)."""
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
         self._client = client
         self._loop = loop
         self._name = arguments.check_database_name(name)
+        self._open_views: set[NodeView] = set()
         self._view_error: QuiesceError | None = None
+        # The definition of the database in the last view.
+        self._catalog = Catalog(Database())
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
         """Open the current state for reading."""
-        view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
+        node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
+        self._open_views.add(node_view)
         try:
-            yield ClientView(view, self._loop)
+            view = ClientView(node_view, self._loop)
+            self._catalog = view.catalog
+            yield view
         finally:
-            self._view_error = view.end_error or self._view_error
-            self._loop.start(view.close())
+            self._open_views.discard(node_view)
+            self._view_error = node_view.end_error or self._view_error
+            self._loop.start(node_view.close())
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""
-        return error is self._view_error
+        return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
-    def write(self, operations: Sequence[Operation]) -> WriteResult:
-        """Apply one transaction exactly once."""
-        return self._loop.run(self._client.write(self._name, operations))
+    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        """Apply all writes exactly once, or none."""
+        return send_record_writes(
+            lambda operations: self._loop.run(self._client.write(self._name, operations)), writes, self._catalog
+        )
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""

@@ -11,6 +11,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_document, encode_key
+from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import RID, Document
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import Operation
@@ -83,6 +84,7 @@ def create(
     class_name: str | None = None,
     cluster: int | None = None,
     position: int | None = None,
+    temporary_id: RID | None = None,
 ) -> Operation:
     """Return an operation that creates a document.
 
@@ -92,6 +94,8 @@ def create(
         cluster: the id of the record cluster to store it in.
         position: the position that the record must get, so that the batch can link to it. If the position is not free,
             the batch is refused with PositionTaken.
+        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
+            to the record, and the cluster replaces it by the record's id. This needs cluster level 3.
 
     Raises:
         InvalidDocument: a field's name or value cannot be written.
@@ -110,7 +114,12 @@ def create(
         body = encode_document({"@class": class_name, **document} if class_name is not None else document)
     if cluster is None and class_name is None:
         raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
-    destination = {"class_name": class_name} if cluster is None else {"cluster": cluster}
+    destination: dict[str, Any] = {"class_name": class_name} if cluster is None else {"cluster": cluster}
+    if temporary_id is not None:
+        if not is_valid_temporary_id(str(temporary_id)):
+            expected = "a RID with a position below -1, such as `RID(-1, -2)`"
+            raise arguments.build_argument_error("temporary_id", expected, temporary_id)
+        destination["temporary_id"] = str(temporary_id)
     return arguments.build_operation("create", kind=_DOCUMENT, body=body, position=position, **destination)
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from collections import Counter
+from collections.abc import Mapping
 from functools import cached_property
 
 from quiesce.errors import UnknownClass, UnknownIndex, UnknownRecordCluster
@@ -17,6 +20,8 @@ class Catalog:
 
     def __init__(self, database: Database) -> None:
         self.database = database
+        # The records that an open transaction has created, less those that it has deleted, by record cluster.
+        self._count_changes: Counter[int] = Counter()
         self._subclass_cache: dict[str, frozenset[str]] = {}
         self._ignores_case_cache: dict[tuple[str, str], bool] = {}
 
@@ -151,4 +156,15 @@ class Catalog:
     def count_records(self, cluster_ids: list[int]) -> int:
         """Return the total number of records in some record clusters."""
         id_set = set(cluster_ids)
-        return sum(cluster.records for cluster in self.database.clusters if cluster.id in id_set)
+        return sum(
+            cluster.records + self._count_changes[cluster.id]
+            for cluster in self.database.clusters
+            if cluster.id in id_set
+        )
+
+    def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Catalog:
+        """Return a catalog in which `count_records` adds these numbers, which are given by record cluster."""
+        adjusted = copy.copy(self)
+        adjusted._count_changes = self._count_changes.copy()  # noqa: SLF001  the same class
+        adjusted._count_changes.update(count_changes)  # noqa: SLF001
+        return adjusted

@@ -1,80 +1,63 @@
-"""Executes statements that change records, in transactions of bounded size.
+"""Executes statements that change records, in batches of bounded size.
 
-Each transaction checks that the records that it read have not changed. After a conflict with another writer, it is
-repeated.
+Each batch is one write, which checks that the records that it has read are unchanged. After a conflict with another
+writer, the batch is computed again. Inside a transaction the writes are only staged, so there are no conflicts.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Self, TypeVar
+from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple, Self
 
 from quiesce.errors import (
     BatchTooLarge,
     InvalidRequest,
     PartlyApplied,
-    PositionTaken,
     QuiesceError,
     StaleVersion,
     UnfitValue,
-    UnknownRecord,
 )
-from quiesce.records import RID, Document, create, delete, update
+from quiesce.records import RID, Document, RecordKind
+from quiesce.records.temporary_ids import allocate_temporary_id
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection, to_rid
-from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.documents import build_new_document, build_updated_document
 from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile_expression
-from quiesce.sql.graph import GRAPH_FUNCTIONS, GraphTransaction
+from quiesce.sql.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
+from quiesce.sql.link_cache import fetch_records
 from quiesce.sql.planner import plan_target
 from quiesce.sql.queries import QueryExecutor
+from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     ClassTarget,
+    ClusterTarget,
     CreateEdge,
     CreateVertex,
     Delete,
     DeleteEdgesBetween,
     Expression,
+    Field,
     Insert,
     RecordTarget,
     Truncate,
     Update,
 )
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import Operation
 
-Result = TypeVar("Result")
-# Records in one transaction. Other writers wait for it, so the size is far below the limit of a transaction.
+# Records in one batch. Other writers wait for it, so the size is far below the limit of a write.
 BATCH_RECORDS = 500
 BATCH_BYTES = 4 << 20
-# Number of attempts if other writers cause conflicts.
-MAX_CONFLICT_ATTEMPTS = 20
-
-
-def write_with_retries(
-    database: DatabaseAccess, build_transaction: Callable[[], tuple[list[Operation], Result]]
-) -> Result:
-    """Read, compute and write one transaction. After a conflict with another writer, repeat all three steps.
-
-    Raises:
-        StaleVersion, PositionTaken, UnknownRecord: every attempt had a conflict.
-    """
-    for retries_left in reversed(range(MAX_CONFLICT_ATTEMPTS)):
-        operations, result = build_transaction()
-        try:
-            if operations:
-                database.write(operations)
-        except (StaleVersion, PositionTaken, UnknownRecord):
-            if not retries_left:
-                raise
-        else:
-            return result
-    raise AssertionError
+# Edges of one vertex that one write deletes. With the vertices at their other ends, they must fit into the write.
+MAX_DETACHED_EDGES = 4_000
 
 
 class StatementProgress:
-    """Context manager for the transactions of a statement. It counts the records that they have changed.
+    """Counts what a statement has written. As a context manager, it reports a failure after the first write.
 
     Raises:
         PartlyApplied: the block failed after records were changed.
@@ -82,52 +65,119 @@ class StatementProgress:
 
     def __init__(self) -> None:
         self.applied = 0
+        self.batches = 0
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if self.applied and isinstance(error, QuiesceError):
-            raise PartlyApplied(applied=self.applied, cause=error.message()) from error
-        if self.applied and isinstance(error, KeyboardInterrupt):
-            cause = "it was interrupted, and the transaction under way may be applied or not"
+        if self.batches and isinstance(error, QuiesceError):
+            raise PartlyApplied(applied=self.applied, cause=error.message().removesuffix(".")) from error
+        if self.batches and isinstance(error, KeyboardInterrupt):
+            cause = "it was interrupted, and the batch under way may be applied or not"
             raise PartlyApplied(applied=self.applied, cause=cause) from None
 
 
-def split_into_transactions(records: Iterable[RecordRow]) -> Iterator[list[RecordRow]]:
-    """Yield records in batches, one for each transaction."""
+class _StatementReader:
+    """A statement on one view. Its subqueries have run."""
+
+    def __init__(self, view: DatabaseView, statement: Update | Delete) -> None:
+        self.view = view
+        self.queries = QueryExecutor(view)
+        self.context = self.queries.build_context(statement)
+        self._statement = statement
+
+    def find_matching_records(self) -> Iterator[RecordRow]:
+        """Yield each record of the target that matches the condition once. LIMIT is not applied."""
+        target = self._statement.target
+        plan = plan_target(target, self._statement.where, self.view.catalog)
+        may_repeat = not isinstance(target, ClassTarget | ClusterTarget)
+        yielded_rids: set[RID] = set()
+        for batch in self.queries.read_matching_batches(plan, self.context):
+            for record in map(_require_record, batch):
+                if record.rid not in yielded_rids:
+                    yield record
+                if may_repeat:
+                    yielded_rids.add(record.rid)
+
+    def select_matching_rids(self, records: list[RecordRow]) -> set[RID]:
+        """Return the ids of those records that belong to the target and match the condition."""
+        if not records:
+            return set()
+        if not isinstance(self._statement.target, ClassTarget | ClusterTarget | RecordTarget):
+            # The target is a query, with conditions of its own.
+            return {record.rid for record in records}.intersection(row.rid for row in self.find_matching_records())
+        predicate = compile_condition(self._statement.where, self.context)
+        return {record.rid for record, matches in self.queries.links.compute_for_each([records], predicate) if matches}
+
+
+class _BatchPlan(NamedTuple):
+    """The writes for a batch of records."""
+
+    writes: list[RecordWrite]
+    # If it is not 0, the batch is one vertex. The writes delete so many of its edges, and it needs more writes.
+    detached_edges: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _BatchedStatement:
+    """An UPDATE or a DELETE, and how it changes a batch of records."""
+
+    statement: Update | Delete
+    plan_batch: Callable[[list[RecordRow], _StatementReader], _BatchPlan]
+    # A further condition, which counts before LIMIT.
+    is_selected: Callable[[RecordRow], bool] = lambda _: True
+
+    @property
+    def changes_neighbors(self) -> bool:
+        return isinstance(self.statement, Delete) and self.statement.kind != ""
+
+
+def _split_into_batches(
+    records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]
+) -> Iterator[list[RecordRow]]:
+    """Yield records in batches, one for each write. A record that needs many writes is alone in its batch."""
     batch: list[RecordRow] = []
-    size_bytes = 0
+    write_count = size_bytes = 0
     for record in records:
-        batch.append(record)
-        size_bytes += record.size
-        if len(batch) >= BATCH_RECORDS or size_bytes >= BATCH_BYTES:
+        record_writes = count_writes(record)
+        if batch and (write_count + record_writes > BATCH_RECORDS or size_bytes >= BATCH_BYTES):
             yield batch
-            batch, size_bytes = [], 0
+            batch, write_count, size_bytes = [], 0, 0
+        batch.append(record)
+        write_count += record_writes
+        size_bytes += record.size
     if batch:
         yield batch
 
 
 class WriteExecutor:
-    """The statements that change records.
+    """Runs one statement that changes records.
 
-    Each statement reads one view. If a record has changed since, its transaction reads a new one.
+    The statement reads one view. If a record has changed since, its batch reads a new one.
     """
 
-    def __init__(self, database: DatabaseAccess) -> None:
+    def __init__(self, database: DatabaseAccess, progress: StatementProgress) -> None:
         self._database = database
+        self._progress = progress
+        # The versions that this statement has added to vertices, by deleting their edges.
+        self._own_versions: Counter[RID] = Counter()
 
     # --- new records
 
     def insert(self, statement: Insert) -> list[RecordRow]:
-        """Insert the rows of a statement in one transaction."""
+        """Insert the rows of a statement in one write."""
         with self._database.open_view() as view:
             catalog = view.catalog
             context = QueryExecutor(view).build_context(statement)
             class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
-            documents = [build_new_document(class_name, row, None, context) for row in statement.rows]
-            documents += [build_new_document(class_name, (), content, context) for content in statement.content]
-        return self._create_records(documents, class_name, cluster)
+            documents = context.links.compute_with_links(
+                lambda: [
+                    *(build_new_document(class_name, row, None, context) for row in statement.rows),
+                    *(build_new_document(class_name, (), content, context) for content in statement.content),
+                ]
+            )
+        return self._create_records(documents, cluster, by_class=statement.cluster is None)
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
@@ -136,74 +186,72 @@ class WriteExecutor:
             _resolve_graph_class(statement.class_name, "V", "vertex", catalog)
             context = QueryExecutor(view).build_context(statement)
             class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
-            document = build_new_document(class_name, statement.assignments, statement.content, context)
-        return self._create_records([document], class_name, cluster)
+            document = context.links.compute_with_links(
+                lambda: build_new_document(class_name, statement.assignments, statement.content, context)
+            )
+        return self._create_records([document], cluster, by_class=statement.cluster is None)
 
-    def _create_records(
-        self, documents: Sequence[Document], class_name: str | None, cluster: int | None
-    ) -> list[RecordRow]:
-        operations = [create(document, class_name=class_name, cluster=cluster) for document in documents]
+    def _create_records(self, documents: Sequence[Document], cluster: int, *, by_class: bool) -> list[RecordRow]:
+        records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
+        writes = [
+            RecordWrite.store(record, record.document)._replace(class_name=record.class_name if by_class else None)
+            for record in records
+        ]
+        return self._write_new_records(records, writes)
+
+    def _write_new_records(self, records: list[RecordRow], writes: list[RecordWrite]) -> list[RecordRow]:
+        """Apply writes that begin with those of the new records. Return these records with their ids."""
+        if not records:
+            return []
+        written = self._database.write_records(writes)
+        self._progress.applied, self._progress.batches = len(records), 1
         return [
-            RecordRow(rid, version, document)
-            for (rid, version), document in zip(self._database.write(operations), documents, strict=True)
+            RecordRow(rid, version, record.document, size=len(write.body or b""))
+            for record, write, (rid, version) in zip(records, writes, written, strict=False)
         ]
 
     def create_edge(self, statement: CreateEdge) -> list[RecordRow]:
-        """Create an edge from each source to each destination, in one transaction of at most BATCH_RECORDS edges."""
+        """Create an edge from each source to each destination, in one write of at most BATCH_RECORDS edges."""
         with self._database.open_view() as view:
-            class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.catalog)
-            queries = QueryExecutor(view)
-            context = queries.build_context(statement)
-            sources = _evaluate_edge_endpoints(statement.source, context, queries)
-            destinations = _evaluate_edge_endpoints(statement.destination, context, queries)
-            pairs = [(source, destination) for source in sources for destination in destinations]
-            if len(pairs) > BATCH_RECORDS:
-                raise BatchTooLarge(size=len(pairs), limit=BATCH_RECORDS, unit="edges in one statement")
-            document = build_new_document(class_name, statement.assignments, statement.content, context)
-        if not pairs:
-            return []
-
-        def build_transaction() -> tuple[list[Operation], list[tuple[RID, Document]]]:
-            with self._database.open_view() as current_view:
-                cluster = current_view.catalog.get_class(class_name).default_cluster_id
-                next_position = current_view.catalog.get_cluster(str(cluster)).next_position
-                change = GraphTransaction(current_view.get, current_view.catalog)
-                for offset, (source, destination) in enumerate(pairs):
-                    change.create_edge(RID(cluster, next_position + offset), document, source, destination)
-            return change.build_operations(), change.created
-
-        created = write_with_retries(self._database, build_transaction)
-        return [RecordRow(rid, 1, edge) for rid, edge in created]
+            edges = _build_edges(statement, view)
+            writes = _plan_edge_writes(edges, view)
+        for retry in range(MAX_CONFLICT_RETRIES):
+            try:
+                return self._write_new_records(edges, writes)
+            except CONFLICTS:
+                back_off_after_conflict(retry)
+            with self._database.open_view() as view:
+                writes = _plan_edge_writes(edges, view)
+        return self._write_new_records(edges, writes)
 
     # --- changes
 
     def update(self, statement: Update) -> int:
         """Change the records that match, and return their number."""
 
-        def build_operations(records: list[RecordRow], context: EvaluationContext) -> list[Operation]:
-            updates = [(record, build_updated_document(record, statement.changes, context)) for record in records]
-            return [update(record.rid, document, expected_version=record.version) for record, document in updates]
+        def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+            def build_write(record: RecordRow) -> RecordWrite:
+                if record.kind is RecordKind.BLOB:
+                    raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
+                return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
 
-        return self._write_in_batches(
-            statement, Delete("", statement.target, statement.where, statement.limit), build_operations
-        )
+            return _BatchPlan([write for _, write in reader.queries.links.compute_for_each([records], build_write)])
+
+        return self._write_in_batches(_BatchedStatement(statement, plan_batch))
 
     def delete(self, statement: Delete) -> int:
         """Delete the records that match, and return their number.
 
         With a vertex, its edges are deleted. With an edge, the references in both of its vertices are removed.
         """
-        if statement.kind == "VERTEX":
-            return self._delete_vertices(statement)
-        if statement.kind == "EDGE":
-            return self._delete_edges(statement)
 
-        def build_operations(records: list[RecordRow], context: EvaluationContext) -> list[Operation]:
+        def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
             if not statement.unsafe:
-                _check_no_vertices_or_edges(records, context.catalog)
-            return [delete(record.rid, expected_version=record.version) for record in records]
+                _check_no_vertices_or_edges(records, reader.view.catalog)
+            return _BatchPlan(list(map(RecordWrite.delete, records)))
 
-        return self._write_in_batches(statement, statement, build_operations)
+        graph_planners = {"VERTEX": _plan_vertex_deletion, "EDGE": _plan_edge_deletion}
+        return self._write_in_batches(_BatchedStatement(statement, graph_planners.get(statement.kind, plan_batch)))
 
     def truncate(self, statement: Truncate) -> int:
         """Delete all records of a class or record cluster, or some records by their ids."""
@@ -220,120 +268,136 @@ class WriteExecutor:
             class_name = _resolve_graph_class(statement.class_name, "E", "edge", catalog)
             queries = QueryExecutor(view)
             context = queries.build_context(statement)
-            sources = None if statement.source is None else _evaluate_edge_endpoints(statement.source, context, queries)
-            destinations = (
-                None
-                if statement.destination is None
-                else _evaluate_edge_endpoints(statement.destination, context, queries)
+            sources, destinations = (
+                None if endpoint is None else _evaluate_edge_endpoints(endpoint, context, queries)
+                for endpoint in (statement.source, statement.destination)
             )
             edge_rids = _find_edge_rids(sources, destinations, class_name, queries, catalog)
-        edges = Delete("EDGE", RecordTarget(tuple(edge_rids)), statement.where, statement.limit)
+        allowed_ends = {name: set(rids) for name, rids in (("out", sources), ("in", destinations)) if rids is not None}
 
         def is_selected_edge(edge: RecordRow) -> bool:
-            return (
-                edge.class_name is not None
-                and catalog.is_subclass(edge.class_name, class_name)
-                and (sources is None or edge.get("out") in sources)
-                and (destinations is None or edge.get("in") in destinations)
+            return catalog.is_subclass(edge.class_name or "", class_name) and all(
+                isinstance(end := edge.get(name), RID) and end in rids for name, rids in allowed_ends.items()
             )
 
-        return self._delete_edges(edges, is_selected_edge) if edge_rids else 0
+        edges = Delete("EDGE", RecordTarget(tuple(edge_rids)), statement.where, statement.limit)
+        return self._write_in_batches(_BatchedStatement(edges, _plan_edge_deletion, is_selected_edge))
 
-    def _delete_vertices(self, statement: Delete) -> int:
-        with StatementProgress() as progress, self._database.open_view() as view:
-            queries = QueryExecutor(view)
-            for vertex in _find_matching_records(statement, queries, queries.build_context(statement)):
-                _check_record_class(vertex, "V", "vertex", view.catalog)
+    def _write_in_batches(self, batched: _BatchedStatement) -> int:
+        """Change the records that match, batch by batch, and return their number."""
+        statement = batched.statement
+        deletes_vertices = isinstance(statement, Delete) and statement.kind == "VERTEX"
+        count = 0
+        with self._database.open_view() as view:
+            reader = _StatementReader(view, statement)
 
-                def build_transaction(rid: RID = vertex.rid) -> tuple[list[Operation], int]:
-                    with self._database.open_view() as current_view:
-                        change = GraphTransaction(current_view.get, current_view.catalog)
-                        vertices = change.read_records([rid])
-                        if not vertices:
-                            return [], 0
-                        change.delete_vertex(vertices[0])
-                    return change.build_operations(), 1
+            def count_writes(record: RecordRow) -> int:
+                return 1 + (2 * len(list_edge_links(record.document, view.catalog)) if deletes_vertices else 0)
 
-                progress.applied += write_with_retries(self._database, build_transaction)
-        return progress.applied
+            records = islice(filter(batched.is_selected, reader.find_matching_records()), statement.limit)
+            for batch in _split_into_batches(records, count_writes):
+                count += self._write_batch(batched, batch, reader)
+        return count
 
-    def _delete_edges(self, statement: Delete, predicate: Callable[[RecordRow], bool] = lambda _: True) -> int:
-        with StatementProgress() as progress, self._database.open_view() as view:
-            queries = QueryExecutor(view)
-            matching_records = _find_matching_records(statement, queries, queries.build_context(statement))
-            for batch in split_into_transactions(edge for edge in matching_records if predicate(edge)):
-                for edge in batch:
-                    _check_record_class(edge, "E", "edge", view.catalog)
+    def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
+        """Change the records of a batch that still match, and return their number."""
+        retry, is_vertex_detached = 0, False
+        while True:
+            # Earlier writes of the statement may have changed the vertices of this batch.
+            if retry or (batched.changes_neighbors and self._progress.batches):
+                with self._database.open_view() as current_view:
+                    current_reader = _StatementReader(current_view, batched.statement)
+                    records = self._recheck_batch(batched, batch, current_reader, must_match=is_vertex_detached)
+                    plan = batched.plan_batch(records, current_reader)
+            else:
+                records, plan = batch, batched.plan_batch(batch, reader)
+            if not plan.writes:
+                return 0
+            try:
+                written = self._database.write_records(plan.writes)
+            except CONFLICTS:
+                if retry == MAX_CONFLICT_RETRIES:
+                    raise
+                back_off_after_conflict(retry)
+                retry += 1
+                continue
+            self._progress.applied += plan.detached_edges or len(records)
+            self._progress.batches += 1
+            if batched.changes_neighbors:
+                for write, (rid, version) in zip(plan.writes, written, strict=True):
+                    if write.body is not None:
+                        self._own_versions[rid] += version - write.version
+            if not plan.detached_edges:
+                return len(records)
+            is_vertex_detached = True
 
-                def build_transaction(batch: list[RecordRow] = batch) -> tuple[list[Operation], int]:
-                    with self._database.open_view() as current_view:
-                        change = GraphTransaction(current_view.get, current_view.catalog)
-                        edges = change.read_records(edge.rid for edge in batch)
-                        change.delete_edges(edges)
-                    return change.build_operations(), len(edges)
+    def _recheck_batch(
+        self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, must_match: bool
+    ) -> list[RecordRow]:
+        """Read the records of a batch again. Those that another writer has changed stay only if they still match.
 
-                progress.applied += write_with_retries(self._database, build_transaction)
-        return progress.applied
-
-    def _write_in_batches(
-        self,
-        statement: Update | Delete,
-        selection: Delete,
-        build_operations: Callable[[list[RecordRow], EvaluationContext], list[Operation]],
-    ) -> int:
-        """Change records batch by batch.
-
-        If a batch has changed since the scan, read it again and check the condition again.
+        Raises:
+            StaleVersion: with `must_match`, a record no longer matches.
         """
-        with StatementProgress() as progress, self._database.open_view() as view:
-            queries = QueryExecutor(view)
-            context = queries.build_context(statement)
-            for batch in split_into_transactions(_find_matching_records(selection, queries, context)):
-                as_scanned = iter([batch])
-
-                def build_transaction(
-                    batch: list[RecordRow] = batch, as_scanned: Iterator[list[RecordRow]] = as_scanned
-                ) -> tuple[list[Operation], int]:
-                    if (records := next(as_scanned, None)) is not None:
-                        operations = queries.links.compute_with_links(lambda: build_operations(records, context))
-                    else:
-                        operations = self._rebuild_operations(statement, batch, build_operations)
-                    return operations, len(operations)
-
-                progress.applied += write_with_retries(self._database, build_transaction)
-        return progress.applied
-
-    def _rebuild_operations(
-        self,
-        statement: Update | Delete,
-        batch: list[RecordRow],
-        build_operations: Callable[[list[RecordRow], EvaluationContext], list[Operation]],
-    ) -> list[Operation]:
-        """Read the records of a batch again, and return the operations for those that still match."""
-        with self._database.open_view() as current_view:
-            queries = QueryExecutor(current_view)
-            context = queries.build_context(statement)
-            predicate = compile_condition(statement.where, context)
-            current_rows = [RecordRow.from_record(record) for record in current_view.get([row.rid for row in batch])]
-            matching_rows = [
-                row for row, matches in queries.links.compute_for_each([current_rows], predicate) if matches
-            ]
-            return queries.links.compute_with_links(lambda: build_operations(matching_rows, context))
+        matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
+        records = list(map(RecordRow.from_record, fetch_records(reader.view.get, list(matched_versions))))
+        changed = [record for record in records if record.version != matched_versions[record.rid]]
+        matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
+        rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}
+        if must_match and rejected:
+            rid, version = rejected.popitem()
+            raise StaleVersion(rid=rid, actual=version, expected=matched_versions[rid])
+        return [record for record in records if record.rid not in rejected]
 
 
-def _find_matching_records(
-    statement: Delete, queries: QueryExecutor, context: EvaluationContext
-) -> Iterator[RecordRow]:
-    """Yield the records that match, up to the limit."""
-    batches = queries.read_matching_batches(plan_target(statement.target, statement.where, context.catalog), context)
-    remaining = statement.limit
-    while remaining is None or remaining > 0:
-        batch = next(batches, None)
-        if batch is None:
-            return
-        for row in batch[:remaining]:
-            yield _require_record(row)
-        remaining = None if remaining is None else remaining - len(batch)
+def _build_edges(statement: CreateEdge, view: DatabaseView) -> list[RecordRow]:
+    """Return the edges of CREATE EDGE, with temporary ids."""
+    class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.catalog)
+    _, cluster = _resolve_class_and_cluster(class_name, None, view.catalog)
+    if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
+        raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
+    queries = QueryExecutor(view)
+    context = queries.build_context(statement)
+    sources = _evaluate_edge_endpoints(statement.source, context, queries)
+    destinations = _evaluate_edge_endpoints(statement.destination, context, queries)
+    if (edge_count := len(sources) * len(destinations)) > BATCH_RECORDS:
+        raise BatchTooLarge(size=edge_count, limit=BATCH_RECORDS, unit="edges in one statement")
+
+    def build_edge(ends: dict[str, RID]) -> RecordRow:
+        # Each edge gets its own default values, such as a uuid. The ends come first, and CONTENT cannot replace them.
+        fields = build_new_document(class_name, statement.assignments, statement.content, context)
+        return RecordRow(allocate_temporary_id(cluster), 0, Document({"@class": class_name, **ends} | fields | ends))
+
+    pairs = [{"out": source, "in": destination} for source in sources for destination in destinations]
+    return [edge for _, edge in queries.links.compute_for_each([pairs], build_edge)]
+
+
+def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:
+    change = GraphChange(view.get, view.catalog)
+    change.read_records(edge.get(direction) for edge in edges for direction in ("out", "in"))
+    for edge in edges:
+        change.create_edge(edge)
+    return change.build_writes()
+
+
+def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    for edge in edges:
+        _check_record_class(edge, "E", "edge", reader.view.catalog)
+    change = GraphChange(reader.view.get, reader.view.catalog)
+    change.delete_edges(edges)
+    return _BatchPlan(change.build_writes())
+
+
+def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    catalog = reader.view.catalog
+    for vertex in vertices:
+        _check_record_class(vertex, "V", "vertex", catalog)
+    change = GraphChange(reader.view.get, catalog)
+    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, catalog)) > MAX_DETACHED_EDGES:
+        change.detach_vertex(vertices[0], links[:MAX_DETACHED_EDGES])
+        return _BatchPlan(change.build_writes(), detached_edges=MAX_DETACHED_EDGES)
+    change.delete_vertices(vertices)
+    return _BatchPlan(change.build_writes())
 
 
 def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext, queries: QueryExecutor) -> list[RID]:
@@ -367,17 +431,15 @@ def _require_record(row: Row) -> RecordRow:
     return row
 
 
-def _resolve_class_and_cluster(
-    class_name: str | None, cluster: str | None, catalog: Catalog
-) -> tuple[str | None, int | None]:
-    """Return the class and the record cluster of new records.
-
-    The record cluster is None unless the statement names it.
-    """
+def _resolve_class_and_cluster(class_name: str | None, cluster: str | None, catalog: Catalog) -> tuple[str | None, int]:
+    """Return the class and the record cluster of new records. The statement names at least one of them."""
+    if cluster is None:
+        definition = catalog.get_class(class_name or "")
+        if not definition.HasField("default_cluster_id"):
+            raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
+        return definition.name, definition.default_cluster_id
     if class_name is not None:
         class_name = catalog.get_class(class_name).name
-    if cluster is None:
-        return class_name, None
     cluster_id = catalog.get_cluster(cluster).id
     owner = catalog.cluster_owners.get(cluster_id)
     return class_name or (None if owner is None else owner.name), cluster_id

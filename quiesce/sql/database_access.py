@@ -15,8 +15,8 @@ from quiesce.indexing import InvalidKeyValue, KeyField, decode_key
 from quiesce.records import RID, Long, Record
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
-from quiesce.v1.record_pb2 import Operation
 
 
 class DatabaseView(Protocol):
@@ -50,8 +50,8 @@ class DatabaseAccess(Protocol):
     def open_view(self) -> AbstractContextManager[DatabaseView]:
         """Open the current state for reading. It contains all earlier writes."""
 
-    def write(self, operations: Sequence[Operation]) -> Sequence[tuple[RID, int]]:
-        """Apply one transaction exactly once. Return the id and the version of each operation's record."""
+    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        """Apply all writes exactly once, or none. Return the id and the version of each record."""
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none, and return the new definition."""

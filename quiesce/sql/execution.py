@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError
-from quiesce.sql.changes import WriteExecutor
+from quiesce.sql.changes import StatementProgress, WriteExecutor
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.queries import QueryExecutor
 from quiesce.sql.rows import Row
@@ -32,7 +32,7 @@ MAX_ATTEMPTS = 3
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The result of a statement that changes something."""
+    """The result of a statement that changes something, or of a script."""
 
     # The number of records that were created, changed or deleted.
     count: int = 0
@@ -40,6 +40,15 @@ class CommandResult:
     records: Sequence[Row] = ()
     # The new definition of the database, if the statement has changed the schema.
     database: Database | None = None
+    # The number of writes of records. If it is above 1, other clients and snapshots may have seen a part of them.
+    batches: int = 0
+    # Only for a script: the rows of its last statement, for example of RETURN.
+    rows: Sequence[Row] = ()
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether records or the schema were written."""
+        return self.batches > 0 or self.database is not None
 
 
 def run_query(database: DatabaseAccess, select: object) -> Generator[Row]:
@@ -81,15 +90,19 @@ def run_command(database: DatabaseAccess, statement: object) -> CommandResult:
         raise InvalidRequest(detail="`command` takes a statement that changes records or the schema; use `query`")
     for retries_left in reversed(range(MAX_ATTEMPTS)):
         try:
-            return _execute_write_statement(database, statement)
+            with StatementProgress() as progress:
+                return replace(execute_write_statement(database, statement, progress), batches=progress.batches)
         except QuiesceError as error:
             if not retries_left or not database.is_view_lost(error):
                 raise
     raise AssertionError
 
 
-def _execute_write_statement(database: DatabaseAccess, statement: WriteStatement) -> CommandResult:
-    executor = WriteExecutor(database)
+def execute_write_statement(
+    database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
+) -> CommandResult:
+    """Run a statement once, and count its writes in `progress`."""
+    executor = WriteExecutor(database, progress)
     match statement:
         case Insert():
             return _build_creation_result(executor.insert(statement))

@@ -7,18 +7,18 @@ vertex. A field such as `in_stock` is an ordinary field if it holds no links, or
 
 from __future__ import annotations
 
-import copy
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from quiesce.errors import UnfitValue, UnknownRecord
-from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, Record, create, delete, update
+from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection
-from quiesce.sql.link_cache import LinkCache
+from quiesce.sql.link_cache import Fetch, LinkCache, fetch_records
+from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import Operation
 
 GraphFunction = Callable[[Any, Sequence[str], LinkCache, Catalog], Any]
 
@@ -129,127 +129,127 @@ GRAPH_FUNCTIONS: dict[str, GraphFunction] = {
 }
 
 
-class GraphTransaction:
-    """The records of one transaction: as they were read, and with their changes."""
+def list_edge_links(document: Document, catalog: Catalog) -> list[RID]:
+    """Return the edges of a vertex in both directions, and the other vertex of each lightweight edge."""
+    return [
+        link
+        for direction in ("out", "in")
+        for name in find_edge_fields(document, direction, (), catalog)
+        for link in _list_links(document[name])
+    ]
 
-    def __init__(self, fetch: Callable[[Sequence[RID]], Iterable[Record]], catalog: Catalog) -> None:
+
+class GraphChange:
+    """The changes of edges and vertices for one write. Each vertex is read once and written once."""
+
+    def __init__(self, fetch: Fetch, catalog: Catalog) -> None:
         self._fetch = fetch
         self._catalog = catalog
         self._read_set: dict[RID, RecordRow | None] = {}
-        self._documents: dict[RID, Document] = {}
-        self._deleted: dict[RID, None] = {}
-        self.created: list[tuple[RID, Document]] = []
+        # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
+        self._added_links: defaultdict[RID, dict[str, list[RID]]] = defaultdict(dict)
+        self._removed_links: defaultdict[RID, dict[str, set[RID]]] = defaultdict(dict)
+        self._deleted: dict[RID, RecordRow] = {}
+        self._created: list[RecordRow] = []
 
     def read_records(self, rids: Iterable[RID]) -> list[RecordRow]:
         """Return the records that exist. Ids without a record are skipped."""
         unique_rids = list(dict.fromkeys(rids))
         missing = [rid for rid in unique_rids if rid not in self._read_set]
-        if missing:
-            self._read_set.update(dict.fromkeys(missing))
-            self._read_set.update({record.rid: RecordRow.from_record(record) for record in self._fetch(missing)})
+        self._read_set.update(dict.fromkeys(missing))
+        self._read_set.update(
+            {record.rid: RecordRow.from_record(record) for record in fetch_records(self._fetch, missing)}
+        )
         return [record for rid in unique_rids if (record := self._read_set[rid]) is not None]
 
-    def build_operations(self) -> list[Operation]:
-        """Return the operations of the transaction.
+    def build_writes(self) -> list[RecordWrite]:
+        """Return the writes: first the new edges, in order. They are refused if a record has changed since its read."""
+        changed_vertices = self.read_records(
+            rid for rid in (*self._added_links, *self._removed_links) if rid not in self._deleted
+        )
+        return [
+            *(RecordWrite.store(edge, edge.document) for edge in self._created),
+            *(RecordWrite.store(vertex, self._build_vertex_document(vertex)) for vertex in changed_vertices),
+            *map(RecordWrite.delete, self._deleted.values()),
+        ]
 
-        The node refuses them if one of the records has changed since it was read.
-        """
-        changes = []
-        for rid, document in self._documents.items():
-            record = self._read_set[rid]
-            if rid not in self._deleted and record is not None:
-                changes.append(update(rid, document, expected_version=record.version))
-        for rid in self._deleted:
-            record = self._read_set[rid]
-            if record is not None:
-                changes.append(delete(rid, expected_version=record.version))
-        creations = [create(document, cluster=rid.cluster, position=rid.position) for rid, document in self.created]
-        return [*creations, *changes]
+    def _build_vertex_document(self, vertex: RecordRow) -> Document:
+        # The document of the row must not change, so each changed field gets a new collection.
+        document = Document(vertex.document)
+        for name, links in self._added_links.get(vertex.rid, {}).items():
+            bag = document.get(name)
+            # OrientDB before 1.7 stored edges in sets.
+            bag_type = type(bag) if isinstance(bag, list | set) else LinkBag
+            document[name] = bag_type([*(bag if isinstance(bag, list | set) else _list_links(bag)), *links])
+        for direction, removed_links in self._removed_links.get(vertex.rid, {}).items():
+            for name in find_edge_fields(document, direction, (), self._catalog):
+                bag = document[name]
+                if not isinstance(bag, RID):
+                    document[name] = type(bag)(link for link in bag if link not in removed_links)
+                elif bag in removed_links:
+                    document[name] = LinkBag()
+        return document
 
-    # --- edges
-
-    def create_edge(self, rid: RID, document: Document, source: RID, destination: RID) -> None:
-        """Add an edge with a given id, and list it in both of its vertices.
+    def create_edge(self, edge: RecordRow) -> None:
+        """Add an edge with a temporary id, and list it in the vertices that its fields `out` and `in` name.
 
         Raises:
             UnknownRecord: one of the vertices does not exist.
             UnfitValue: one of the records is not a vertex.
         """
-        label = "" if document.class_name == "E" else document.class_name
-        for end, name in ((source, f"out_{label}"), (destination, f"in_{label}")):
-            vertex = self._get_vertex_for_update(end)
-            bag = vertex.get(name)
-            if bag is None:
-                vertex[name] = LinkBag([rid])
-            elif not can_hold_edges(bag):
+        label = "" if edge.class_name == "E" else edge.class_name
+        for direction in ("out", "in"):
+            vertex, name = self._get_vertex(edge.get(direction)), f"{direction}_{label}"
+            added_links = self._added_links[vertex.rid]
+            if name not in added_links and vertex.get(name) is not None and not can_hold_edges(vertex.get(name)):
                 raise UnfitValue(
-                    detail=f"an edge of class `{document.class_name}` needs the field `{name}` of {end}, which holds "
-                    "another value"
+                    detail=f"an edge of class `{edge.class_name}` needs the field `{name}` of {vertex.rid}, which "
+                    "holds another value"
                 )
-            elif isinstance(bag, RID):
-                vertex[name] = LinkBag([bag, rid])
-            elif isinstance(bag, set):
-                # OrientDB before 1.7 stored edges in sets.
-                bag.add(rid)
-            else:
-                bag.append(rid)
-        class_name = document.class_name
-        fields = {name: value for name, value in document.items() if name != "@class"}
-        self.created.append((rid, Document({"@class": class_name, "out": source, "in": destination, **fields})))
+            added_links.setdefault(name, []).append(edge.rid)
+        self._created.append(edge)
 
-    def _get_vertex_for_update(self, rid: RID) -> Document:
-        if rid not in self._documents:
-            records = self.read_records([rid])
-            if not records:
-                raise UnknownRecord(rid=rid, database=self._catalog.name)
-            class_name = records[0].class_name
-            if class_name is None or not self._catalog.is_subclass(class_name, "V"):
-                raise UnfitValue(detail=f"{rid} is of class `{class_name or 'none'}`, which is not a vertex class")
-            self._documents[rid] = copy.deepcopy(records[0].document)
-        return self._documents[rid]
+    def _get_vertex(self, rid: RID) -> RecordRow:
+        records = self.read_records([rid])
+        if not records:
+            raise UnknownRecord(rid=rid, database=self._catalog.name)
+        if not self._is_instance_of(records[0], "V"):
+            raise UnfitValue(
+                detail=f"{rid} is of class `{records[0].class_name or 'none'}`, which is not a vertex class"
+            )
+        return records[0]
 
     def delete_edges(self, edges: Sequence[RecordRow]) -> None:
         """Delete edges, and remove them from the lists of both of their vertices."""
-        self._read_set.update({edge.rid: edge for edge in edges})
-        ends = [(edge, direction, edge.get(direction)) for edge in edges for direction in ("out", "in")]
-        existing_rids = {vertex.rid for vertex in self.read_records(end for _, _, end in ends if isinstance(end, RID))}
-        for edge, direction, end in ends:
-            if end in existing_rids and end not in self._deleted:
-                self._unlink_edge(end, direction, edge.rid)
-        self._deleted.update(dict.fromkeys(edge.rid for edge in edges))
-
-    def _unlink_edge(self, vertex: RID, direction: str, edge: RID) -> None:
-        record = self._read_set[vertex]
-        if record is None:
-            return
-        document = self._documents.setdefault(vertex, copy.deepcopy(record.document))
-        for name in find_edge_fields(document, direction, (), self._catalog):
-            bag = document[name]
-            if isinstance(bag, RID) and bag == edge:
-                document[name] = LinkBag()
-            elif isinstance(bag, list) and edge in bag:
-                bag[:] = [link for link in bag if link != edge]
-            elif isinstance(bag, set):
-                bag.discard(edge)
-
-    def delete_vertex(self, vertex: RecordRow) -> None:
-        """Delete a vertex and all of its edges."""
-        self._read_set[vertex.rid] = vertex
-        linked_rids = [
-            link
-            for direction in ("out", "in")
-            for name in find_edge_fields(vertex.document, direction, (), self._catalog)
-            for link in _list_links(vertex.document[name])
-        ]
-        records = self.read_records(linked_rids)
-        edges = [record for record in records if self._is_instance_of(record, "E")]
-        # A linked vertex is the other vertex of a lightweight edge. It also links to this vertex.
-        neighbours = [record for record in records if self._is_instance_of(record, "V") and record.rid != vertex.rid]
-        self.delete_edges(edges)
-        for neighbour in neighbours:
+        for edge in edges:
+            self._deleted[edge.rid] = edge
             for direction in ("out", "in"):
-                self._unlink_edge(neighbour.rid, direction, vertex.rid)
-        self._deleted[vertex.rid] = None
+                if isinstance(end := edge.get(direction), RID):
+                    self._remove_link(end, direction, edge.rid)
+
+    def _remove_link(self, vertex: RID, direction: str, link: RID) -> None:
+        self._removed_links[vertex].setdefault(direction, set()).add(link)
+
+    def detach_vertex(self, vertex: RecordRow, links: Sequence[RID]) -> None:
+        """Delete those edges of a vertex that are among `links`, a part of its `list_edge_links`."""
+        self._read_set[vertex.rid] = vertex
+        records = self.read_records(links)
+        self.delete_edges([record for record in records if self._is_instance_of(record, "E")])
+        # A linked vertex is the other vertex of a lightweight edge. It also links to this vertex.
+        neighbor_rids = [record.rid for record in records if self._is_instance_of(record, "V")]
+        for direction in ("out", "in"):
+            for neighbor_rid in neighbor_rids:
+                self._remove_link(neighbor_rid, direction, vertex.rid)
+            for link in links:
+                self._remove_link(vertex.rid, direction, link)
+
+    def delete_vertices(self, vertices: Sequence[RecordRow]) -> None:
+        """Delete vertices and all of their edges."""
+        links = {vertex.rid: list_edge_links(vertex.document, self._catalog) for vertex in vertices}
+        self.read_records(link for vertex_links in links.values() for link in vertex_links)
+        for vertex in vertices:
+            self.detach_vertex(vertex, links[vertex.rid])
+            self._deleted[vertex.rid] = vertex
 
     def _is_instance_of(self, record: RecordRow, parent: str) -> bool:
         return record.class_name is not None and self._catalog.is_subclass(record.class_name, parent)

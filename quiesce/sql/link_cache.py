@@ -113,20 +113,22 @@ class LinkCache:
 
     def _fetch_missing(self) -> None:
         rids, self._missing_rids = list(self._missing_rids), {}
-        for start in range(0, len(rids), GET_IDS):
-            self._fetch_into_cache(rids[start : start + GET_IDS])
-
-    def _fetch_into_cache(self, rids: Sequence[RID]) -> None:
-        try:
-            records = list(self._fetch(rids))
-        except AnswerTooLarge:
-            if len(rids) == 1:
-                raise
-            half = len(rids) // 2
-            self._fetch_into_cache(rids[:half])
-            self._fetch_into_cache(rids[half:])
-            return
+        records = list(fetch_records(self._fetch, rids))
         self._records.update(dict.fromkeys(rids))
         for record in records:
             self._records[record.rid] = RecordRow.from_record(record)
             self._size_bytes += len(record.body)
+
+
+def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
+    """Yield the records of any number of ids. Each request and each answer stays within its limit."""
+    for start in range(0, len(rids), GET_IDS):
+        batch = rids[start : start + GET_IDS]
+        try:
+            records = list(fetch(batch))
+        except AnswerTooLarge:
+            if len(batch) == 1:
+                raise
+            half = len(batch) // 2
+            records = [*fetch_records(fetch, batch[:half]), *fetch_records(fetch, batch[half:])]
+        yield from records

@@ -16,10 +16,11 @@ from quiesce.errors import InvalidStatement, QuiesceError, StatementNotSupported
 from quiesce.sql.console_statements import ConsoleStatement
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import SchemaStatement
+from quiesce.sql.script_statements import ControlStatement
 from quiesce.sql.syntax import Explain, RecordStatement, Select
 from quiesce.sql.syntax_builder import SyntaxBuilder, build_syntax_tree
 
-Statement: TypeAlias = Select | Explain | RecordStatement | SchemaStatement | ConsoleStatement
+Statement: TypeAlias = Select | Explain | RecordStatement | ControlStatement | SchemaStatement | ConsoleStatement
 
 # Maximum length of a statement. A longer text is most likely data that was pasted by mistake.
 MAX_STATEMENT_CHARACTERS = 1 << 20
@@ -47,10 +48,6 @@ _UNSUPPORTED_STATEMENTS = {
     "FREEZE": "a backup needs no freeze here",
     "RELEASE": "a backup needs no freeze here",
     "HA": "the shell's `quiesce nodes` shows the nodes",
-    "BEGIN": "each statement is a transaction of its own",
-    "COMMIT": "each statement is a transaction of its own",
-    "ROLLBACK": "each statement is a transaction of its own",
-    "LET": "",
     "IF": "",
     "FOREACH": "",
     "WHILE": "",
@@ -73,6 +70,7 @@ _TOKEN_DESCRIPTIONS = {
     "DECIMAL": "",
     "STRING": "a text in quotes",
     "PARAMETER": "",
+    "VARIABLE": "a variable",
     "QMARK": "",
     "ATTRIBUTE": "@rid, @class or @version",
     "REST": "the rest of the command",
@@ -128,11 +126,38 @@ def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Pa
         InvalidStatement: the syntax is invalid. The error names the position and what is expected there.
         StatementNotSupported: the statement is valid in OrientDB, but Quiesce does not support it.
     """
+    parameters = parameters or Parameters()
+    statement = _parse_with_parameters(text, line, column, parameters)
+    parameters.check_all_used()
+    return statement
+
+
+def parse_script(script: str, parameters: Parameters | None = None) -> list[Statement]:
+    """Return the statements of a script. They share the parameters. The errors are those of `parse_statement`."""
+    parameters = parameters or Parameters()
+    statements = [
+        _parse_with_parameters(piece.text, piece.line, piece.column, parameters) for piece in split_script(script)
+    ]
+    parameters.check_all_used()
+    return statements
+
+
+def is_script(text: str) -> bool:
+    """Return whether a text begins with BEGIN or LET.
+
+    Other texts are one statement. So a value that a program has pasted into such a text cannot add a statement.
+    """
+    first_token = next(
+        (token[0] for token in _SCRIPT_TOKEN.finditer(text) if not token["comment"] and token[0].strip()), ""
+    )
+    return _extract_first_word(first_token).upper() in ("BEGIN", "LET")
+
+
+def _parse_with_parameters(text: str, line: int, column: int, parameters: Parameters) -> Statement:
     if len(text) > MAX_STATEMENT_CHARACTERS:
         raise InvalidStatement(
             line=1, column=1, found=f"{len(text)} characters", expected=f"{MAX_STATEMENT_CHARACTERS} at most"
         )
-    parameters = parameters or Parameters()
     try:
         tree = _parse_with_cache(text) if len(text) <= _MAX_CACHED_CHARACTERS else get_parser().parse(text)
         statement: Statement = build_syntax_tree(tree, SyntaxBuilder(parameters))
@@ -142,7 +167,6 @@ def parse_statement(text: str, *, line: int = 1, column: int = 1, parameters: Pa
         raise InvalidStatement(
             line=1, column=1, found="an expression", expected="one that is nested less deeply"
         ) from None
-    parameters.check_all_used()
     return statement
 
 
@@ -224,7 +248,8 @@ def _format_expected_tokens(allowed: set[str]) -> str:
 STATEMENT_KEYWORDS = frozenset(
     ("ALTER", "BACKUP", "BROWSE", "CHECK", "CLASSES", "CLUSTERS", "CONNECT", "CREATE", "DATABASES", "DELETE",
      "DISCONNECT", "DISPLAY", "DROP", "EXIT", "EXPLAIN", "EXPORT", "GET", "HELP", "IMPORT", "INDEXES", "INFO", "INSERT",
-     "LIST", "LOAD", "QUIT", "RESTORE", "SELECT", "TRAVERSE", "MATCH", "TRUNCATE", "UPDATE", "USE")
+     "LIST", "LOAD", "QUIT", "RESTORE", "SELECT", "TRAVERSE", "MATCH", "TRUNCATE", "UPDATE", "USE",
+     "BEGIN", "COMMIT", "ROLLBACK", "LET", "RETURN")
 )  # fmt: skip
 _QUOTED = r"'(?:[^'\\]|\\.)*'?|\"(?:[^\"\\]|\\.)*\"?|`[^`]*`?"
 _SCRIPT_TOKEN = re.compile(
@@ -236,6 +261,8 @@ _SCRIPT_TOKEN = re.compile(
 _HOST = re.compile(r"\s*(?:CONNECT|CREATE\s+DATABASE|DROP\s+DATABASE)\s+remote:[^\s/]+", re.IGNORECASE)
 _HOSTS = re.compile(r"[^\s/;]+(?:;[^\s/;]+)*/")
 _FIRST_WORD = re.compile(r"\s*([A-Za-z]+)")
+# OrientDB's clause of INSERT, UPDATE and DELETE. It belongs to the line above.
+_RETURN_CLAUSE = re.compile(r"\s*RETURN\s+(?:BEFORE\b|AFTER\b|COUNT\b|@)", re.IGNORECASE)
 # Number of characters after a line end that are searched for the first word of the next statement.
 _LOOKAHEAD_CHARACTERS = 1_000
 
@@ -279,7 +306,7 @@ def split_script(script: str) -> Iterator[ScriptStatement]:
 def _ends_at_line_break(text: str, rest: str) -> bool:
     if not text.strip():
         return False
-    word = _FIRST_WORD.match(rest)
+    word = None if _RETURN_CLAUSE.match(rest) else _FIRST_WORD.match(rest)
     return word is not None and word[1].upper() in STATEMENT_KEYWORDS and not is_incomplete_statement(text)
 
 

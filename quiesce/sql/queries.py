@@ -84,6 +84,16 @@ class MemoryLimits:
                 remedy="add a LIMIT or a narrower WHERE",
             )
 
+    def collect_rows(self, rows: Iterable[Row]) -> list[Row]:
+        """Return rows as a list. Raises StatementTooLarge."""
+        buffered_rows: list[Row] = []
+        size_bytes = 0
+        for row in rows:
+            buffered_rows.append(row)
+            size_bytes += row.size
+            self.check(len(buffered_rows), size_bytes)
+        return buffered_rows
+
 
 def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
     """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES."""
@@ -185,7 +195,7 @@ class QueryExecutor:
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
         subquery_rows = {
-            select: self._materialize_rows(self.execute_plan(plan_query(select, self._catalog)))
+            select: self._limits.collect_rows(self.execute_plan(plan_query(select, self._catalog)))
             for select in find_subqueries(node)
         }
         return EvaluationContext(self.links, self._catalog, subquery_rows)
@@ -393,15 +403,6 @@ class QueryExecutor:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
             no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
-
-    def _materialize_rows(self, rows: Iterator[Row]) -> list[Row]:
-        buffered_rows: list[Row] = []
-        size_bytes = 0
-        for row in rows:
-            buffered_rows.append(row)
-            size_bytes += row.size
-            self._limits.check(len(buffered_rows), size_bytes)
-        return buffered_rows
 
 
 def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:

@@ -45,6 +45,7 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     IndexedField,
 )
+from quiesce.sql.script_statements import Begin, Commit, Let, Return, Rollback
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
@@ -386,6 +387,21 @@ class SyntaxBuilder:
 
     def truncate_cluster(self, name: str, *clauses: Clause) -> Truncate:
         return _build_node(Truncate, ClusterTarget(name), *clauses)
+
+    # --- transactions and variables
+
+    begin = Begin
+    rollback = Rollback
+    return_ = Return
+
+    def commit(self, retries: Token | None = None) -> Commit:
+        return Commit(0 if retries is None else _parse_row_count(retries))
+
+    def let(self, name: str, source: Any) -> Let:
+        return Let("$" + name.removeprefix("$"), source)
+
+    def variable(self, token: Token) -> Field:
+        return Field(str(token))
 
     # --- statements on the schema
 

@@ -138,21 +138,31 @@ class CommandResponse(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """The number of records that were created, changed or deleted."""
+    batches: _builtins.int
+    """The number of writes. If it is above 1, other clients and snapshots may have seen a part of the changes."""
     @_builtins.property
     def created(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Record]:
         """The created records, without their `body`."""
+
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
+        """Only for a script: the rows of its last statement, for example of RETURN."""
 
     def __init__(
         self,
         *,
         count: _builtins.int = ...,
         created: _abc.Iterable[_record_pb2.Record] | None = ...,
+        batches: _builtins.int = ...,
+        rows: _abc.Iterable[Global___Row] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created", b"created"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "count", b"count", "created", b"created", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,6 +68,8 @@ class QueryServicer:
 
     def Command(self, request, context):
         """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+
+        The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

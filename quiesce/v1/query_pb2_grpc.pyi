@@ -41,7 +41,10 @@ class QueryStub:
     Select: _grpc.UnaryStreamMultiCallable[_query_pb2.SelectRequest, _query_pb2.SelectResponse]
     """Runs a SELECT, and returns its rows in batches. All rows are of the same moment."""
     Command: _grpc.UnaryUnaryMultiCallable[_query_pb2.CommandRequest, _query_pb2.CommandResponse]
-    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects."""
+    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+
+    The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+    """
 
 @_typing.type_check_only
 class QueryAsyncStub(QueryStub):
@@ -56,7 +59,10 @@ class QueryAsyncStub(QueryStub):
     Select: _aio.UnaryStreamMultiCallable[_query_pb2.SelectRequest, _query_pb2.SelectResponse]  # type: ignore[assignment]
     """Runs a SELECT, and returns its rows in batches. All rows are of the same moment."""
     Command: _aio.UnaryUnaryMultiCallable[_query_pb2.CommandRequest, _query_pb2.CommandResponse]  # type: ignore[assignment]
-    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects."""
+    """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+
+    The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+    """
 
 class QueryServicer(metaclass=_abc_1.ABCMeta):
     """OrientDB's SQL: see docs/sql.md. Offered by `quiesce web --grpc`. Each call has the rights of its token. A message to
@@ -80,6 +86,9 @@ class QueryServicer(metaclass=_abc_1.ABCMeta):
         request: _query_pb2.CommandRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_query_pb2.CommandResponse, _abc.Awaitable[_query_pb2.CommandResponse]]:
-        """Runs a statement that changes records or the schema. It is completed even if the caller disconnects."""
+        """Runs a statement that changes records or the schema. It is completed even if the caller disconnects.
+
+        The text may also be a script that begins with BEGIN or LET. A transaction is one such script in one call.
+        """
 
 def add_QueryServicer_to_server(servicer: QueryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

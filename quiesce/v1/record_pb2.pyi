@@ -405,6 +405,7 @@ class Create(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    TEMPORARY_ID_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """Create the record in this record cluster."""
     class_name: _builtins.str
@@ -415,6 +416,11 @@ class Create(_message.Message):
     """The expected position. If the record would get another one, the batch is refused with POSITION_TAKEN. So other
     records in the batch can link to this one.
     """
+    temporary_id: _builtins.str
+    """An id with a position below -1, such as "#12:-2", by which the documents of this batch link to the new record. The
+    cluster replaces each JSON string in them that is exactly this text by the id that the record gets. Unlike
+    `position`, it never conflicts with other writers. Below cluster level 3, the batch is refused with LEVEL_TOO_LOW.
+    """
     def __init__(
         self,
         *,
@@ -423,10 +429,11 @@ class Create(_message.Message):
         kind: Global___RecordKind.ValueType = ...,
         body: _builtins.bytes = ...,
         position: _builtins.int | None = ...,
+        temporary_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "class_name", b"class_name", "cluster", b"cluster", "place", b"place", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "kind", b"kind", "place", b"place", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "kind", b"kind", "place", b"place", "position", b"position", "temporary_id", b"temporary_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
     _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015

@@ -8,27 +8,28 @@ their properties, and a vertex keeps its edges when it is changed, and loses the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from http import HTTPStatus
+from typing import Any
 
 import msgspec
 from starlette.responses import Response
 
 from quiesce.client.statements import ClientDatabase, StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
-from quiesce.records import RID, Document, create, delete, update
+from quiesce.records import RID, Document
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.documents import build_new_document, build_updated_document
-from quiesce.sql.graph import GraphTransaction
-from quiesce.sql.parser import split_script
-from quiesce.sql.queries import QueryExecutor
-from quiesce.sql.rows import RecordRow, Row
-from quiesce.sql.syntax import Literal, ReplaceContent
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.parameters import Parameters
+from quiesce.sql.parser import Statement, parse_script, parse_statement
+from quiesce.sql.rows import RecordRow
+from quiesce.sql.script_statements import Begin, Commit, Let, Return
+from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, run_script
+from quiesce.sql.syntax import Delete, Field, Insert, Literal, RecordTarget, ReplaceContent, Select, Update
 from quiesce.unicode import to_lower_case
-from quiesce_tools.web.record_json import SubmittedDocument, row_to_json
+from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
-from quiesce_tools.web.statements import StatementExecution, SubmittedStatement, refuse_fetch_plan
+from quiesce_tools.web.statements import format_batch_count, refuse_fetch_plan
 
 
 async def read_document(request: WebRequest) -> Response:
@@ -95,12 +96,7 @@ async def delete_document(request: WebRequest) -> Response:
     catalog = Catalog(await request.session.client.database(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
-        kinds = [
-            kind
-            for kind, name in (("VERTEX", "V"), ("EDGE", "E"))
-            if catalog.is_subclass(stored.class_name or "", name)
-        ]
-        if await _run_if_unchanged(request, f"DELETE {kinds[0] if kinds else 'FROM'} {rid}", stored):
+        if await _run_if_unchanged(request, f"DELETE {_get_graph_kind(stored, catalog) or 'FROM'} {rid}", stored):
             return Response(None, HTTPStatus.NO_CONTENT)
 
 
@@ -152,6 +148,8 @@ def _build_record_response(row: RecordRow, status: HTTPStatus = HTTPStatus.OK) -
 
 
 _EMPTY_OBJECT = msgspec.Raw(b"{}")
+# Holds the record that an operation has replaced. No script can use this name.
+_RECORD_VARIABLE = "$`record`"
 
 
 class _BatchOperation(msgspec.Struct):
@@ -162,6 +160,7 @@ class _BatchOperation(msgspec.Struct):
     language: str = "sql"
     command: str = ""
     script: str | list[str] = ""
+    parameters: list[Any] | dict[str, Any] | None = None
 
 
 class _BatchBody(msgspec.Struct):
@@ -169,104 +168,81 @@ class _BatchBody(msgspec.Struct):
     transaction: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class BatchRecordStep:
-    """A record to create, replace or delete: `kind` is c, u or d."""
-
-    kind: str
-    submitted: SubmittedDocument
-
-
 async def run_batch(request: WebRequest) -> Response:
-    """POST /batch/DATABASE. With `transaction`, all changes of records are applied, or none."""
+    """POST /batch/DATABASE. With `transaction`, all changes are applied, or none. All operations are parsed first."""
     try:
         batch = msgspec.json.decode(await request.read_body(), type=_BatchBody)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise InvalidRequest(detail=f"the body is not a batch: {error}") from None
-    steps = [step for operation in batch.operations for step in _parse_operation(operation)]
-    changes = [step for step in steps if isinstance(step, BatchRecordStep)]
-    if not steps:
-        raise InvalidRequest(detail="the batch has no operations")
-    if batch.transaction and len(steps) > 1 and len(changes) < len(steps):
-        remedy = ": each statement is a transaction of its own. Send only records, or no `transaction`"
-        raise StatementNotSupported(what="A transaction with statements", instead=remedy)
+    session = request.session
 
     def run_steps(thread: StatementThread) -> bytes:
-        rows: Iterable[Row] = ()
-        if batch.transaction and changes:
-            rows = _apply_record_steps(request, thread, changes)
-        else:
-            for step in steps:
-                # The rows of a query are computed when they are read.
-                for _ in rows:
-                    pass
-                if isinstance(step, SubmittedStatement):
-                    rows = StatementExecution(request, thread, step).execute()
-                else:
-                    rows = _apply_record_steps(request, thread, [step])
+        steps = [step for operation in batch.operations for step in _parse_operation(operation)]
+        if not steps:
+            raise InvalidRequest(detail="the batch has no operations")
+        run = run_as_transaction if batch.transaction else run_script
+        result = run(ClientDatabase(session.client, thread, session.database), steps)
+        request.changed = result.has_changed
         body = ResponseBuffer(request)
         body.write(b'{"result":[')
-        body.write_json_items(map(row_to_json, rows))
-        body.write(b"]}")
+        body.write_json_items(map(row_to_json, result.rows))
+        body.write(b"]%b}" % format_batch_count(result.batches))
         return body.to_bytes()
 
     return Response(await request.run_in_thread(run_steps), HTTPStatus.OK, media_type=JSON)
 
 
-def _parse_operation(operation: _BatchOperation) -> Iterator[BatchRecordStep | SubmittedStatement]:
+def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
     match operation.type:
         case "c" | "u" | "d":
-            yield BatchRecordStep(operation.type, SubmittedDocument(bytes(operation.record)))
+            return _plan_record_operation(operation.type, SubmittedDocument(bytes(operation.record)))
         case "cmd" | "script" if to_lower_case(operation.language) != "sql":
             raise StatementNotSupported(what=f"The language {operation.language[:50]}", instead=": use sql")
-        case "cmd":
-            yield SubmittedStatement(operation.command.strip().rstrip(";"))
-        case "script":
+        case "cmd" | "script":
+            values = convert_json_parameters(operation.parameters)
+            parameters = Parameters(values) if isinstance(values, list) else Parameters(named=values)
             script = operation.script if isinstance(operation.script, str) else "\n".join(operation.script)
-            yield from (SubmittedStatement(statement.text) for statement in split_script(script))
+            statements = (
+                parse_script(script, parameters)
+                if operation.type == "script"
+                else [parse_statement(operation.command.strip().rstrip(";"), parameters=parameters)]
+            )
+            check_script(statements)
+            return statements
         case other:
             raise InvalidRequest(detail=f"an operation is of the unknown type `{other[:50]}`")
 
 
-def _apply_record_steps(
-    request: WebRequest, thread: StatementThread, steps: Sequence[BatchRecordStep]
-) -> list[RecordRow]:
-    """Apply changes of records as one transaction. Return the record of the last one, if it still exists.
+def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[ScriptStep]:
+    """Return the steps that create, replace or delete a record: `kind` is c, u or d. The last one gives the record."""
+    if kind == "c":
+        return [Insert(submitted.class_name or "", content=(Literal(submitted.document),))]
+    rid = submitted.rid
+    if rid is None:
+        raise InvalidRequest(detail="a record to replace or delete needs its id: add `@rid`")
+    target = RecordTarget((rid,))
 
-    Raises:
-        UnknownRecord, StaleVersion: nothing was changed.
-    """
-    session = request.session
-    database = ClientDatabase(session.client, thread, session.database)
-    operations = []
-    last_document = None
-    with database.open_view() as view:
-        catalog, context = view.catalog, QueryExecutor(view).build_context(())
-        graph = GraphTransaction(view.get, catalog)
-        for step in steps:
-            submitted, last_document = step.submitted, None
-            if step.kind == "c":
-                class_name = catalog.get_class(submitted.class_name or "").name
-                last_document = build_new_document(class_name, (), Literal(submitted.document), context)
-                operations.append(create(last_document, class_name=class_name))
-                continue
-            if submitted.rid is None:
-                raise InvalidRequest(detail="a record to replace or delete needs its id: add `@rid`")
-            record = next(iter(graph.read_records([submitted.rid])), None)
-            if record is None:
-                raise UnknownRecord(rid=submitted.rid, database=session.database)
-            if submitted.version is not None and submitted.version != record.version:
-                raise StaleVersion(rid=record.rid, actual=record.version, expected=submitted.version)
-            if step.kind == "u":
-                submitted.restore_unchanged_fields(record)
-                last_document = build_updated_document(record, (ReplaceContent(Literal(submitted.document)),), context)
-                operations.append(update(record.rid, last_document, expected_version=record.version))
-            elif catalog.is_subclass(record.class_name or "", "V"):
-                graph.delete_vertex(record)
-            elif catalog.is_subclass(record.class_name or "", "E"):
-                graph.delete_edges([record])
-            else:
-                operations.append(delete(record.rid, expected_version=record.version))
-    written = database.write([*operations, *graph.build_operations()])
-    request.changed = True
-    return [] if last_document is None else [RecordRow(*written[len(operations) - 1], last_document)]
+    def build_statement(database: DatabaseAccess) -> Statement:
+        with database.open_view() as view:
+            catalog, records = view.catalog, view.get([rid])
+        if not records:
+            raise UnknownRecord(rid=rid, database=catalog.name)
+        stored = RecordRow.from_record(records[0])
+        if submitted.version is not None and submitted.version != stored.version:
+            raise StaleVersion(rid=rid, actual=stored.version, expected=submitted.version)
+        if kind == "d":
+            return Delete(_get_graph_kind(stored, catalog), target)
+        submitted.restore_unchanged_fields(stored)
+        return Update(target, (ReplaceContent(Literal(submitted.document)),))
+
+    # In one transaction, so that the change depends on the version that was checked.
+    read_record = Let(_RECORD_VARIABLE, Select(target=target))
+    if kind == "d":
+        return [Begin(), build_statement, Commit(), Return()]
+    return [Begin(), build_statement, read_record, Commit(), Return(Field(_RECORD_VARIABLE))]
+
+
+def _get_graph_kind(record: RecordRow, catalog: Catalog) -> str:
+    """Return the word after DELETE for a record: VERTEX, EDGE, or an empty text."""
+    kinds = (("VERTEX", "V"), ("EDGE", "E"))
+    return next((kind for kind, name in kinds if catalog.is_subclass(record.class_name or "", name)), "")

@@ -10,8 +10,14 @@ from typing import Any
 import grpc.aio
 
 from quiesce.client import AsyncClient
-from quiesce.errors import DeadlineExceeded, NotAuthenticated, ServerOverloaded
-from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
+from quiesce.errors import (
+    DeadlineExceeded,
+    NotAuthenticated,
+    ServerOverloaded,
+    StatementTooLarge,
+    wrap_errors_after_change,
+)
+from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS, RESPONSE_BYTES
 from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
@@ -64,7 +70,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 yield batch
 
     async def Command(self, request: query_pb2.CommandRequest, context: Context) -> query_pb2.CommandResponse:  # noqa: N802
-        """Run a statement that changes something."""
+        """Run a statement that changes something, or a script."""
 
         async def run_statement() -> query_pb2.CommandResponse:
             deadline_s = _compute_deadline_s()
@@ -76,7 +82,15 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 for row in result.records
                 if isinstance(row, RecordRow)
             ]
-            return query_pb2.CommandResponse(count=result.count, created=created)
+            with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+                response = query_pb2.CommandResponse(
+                    count=result.count, created=created, batches=result.batches, rows=map(row_to_message, result.rows)
+                )
+                if response.ByteSize() > RESPONSE_BYTES:
+                    raise StatementTooLarge(
+                        limit=RESPONSE_BYTES >> 20, unit="MiB", purpose="the answer", remedy="return fewer rows"
+                    )
+            return response
 
         running = asyncio.create_task(run_statement())
         # If the caller has disconnected, asyncio would log an error that was never read.

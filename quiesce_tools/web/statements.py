@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from http import HTTPStatus
@@ -22,41 +22,24 @@ from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
-from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
+from quiesce.sql.parser import is_script, parse_statement
 from quiesce.sql.queries import split_into_batches
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
-from quiesce.sql.schema_statements import (
-    AlterCluster,
-    AlterProperty,
-    CreateCluster,
-    CreateIndex,
-    CreateProperty,
-    DropCluster,
-    DropIndex,
-    DropProperty,
-    SchemaStatement,
-)
+from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.scripts import build_plan_row, build_result_rows
 from quiesce.sql.syntax import (
     ClassTarget,
-    CreateEdge,
-    CreateVertex,
     Explain,
-    Insert,
     Literal,
     Projection,
     QueryTarget,
     Select,
-    Truncate,
 )
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
 from quiesce_tools.web.record_json import convert_json_parameters, graph_element_to_json, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
 
 # OrientDB's default limit for /query. /command has none.
 DEFAULT_QUERY_LIMIT = 20
-_CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +141,7 @@ class StatementExecution:
         self._submitted = submitted
         self._read_only = read_only
         self._started_s = time.monotonic()
+        self._batches = 0
 
     # --- the forms of the answer
 
@@ -214,7 +198,8 @@ class StatementExecution:
         return [*vertices.values()], [*edges.values()]
 
     def _format_json_trailer(self) -> bytes:
-        return b',"elapsedMs":%d}' % ((time.monotonic() - self._started_s) * 1_000)
+        elapsed_ms = (time.monotonic() - self._started_s) * 1_000
+        return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
 
     def _filter_records(self, rows: Iterable[Row]) -> Iterator[RecordRow]:
         for row in rows:
@@ -237,6 +222,9 @@ class StatementExecution:
     def execute(self) -> Iterator[Row]:
         """Run the statement. The rows of a query are computed when they are read."""
         submitted = self._submitted
+        if is_script(submitted.text) and not self._read_only:
+            result = self._run_change(submitted.text, submitted.values, submitted.named)
+            return iter(result.rows)
         statement = parse_statement(submitted.text, parameters=Parameters(submitted.values, submitted.named))
         self._request.read_only = isinstance(statement, Select)
         if isinstance(statement, Select):
@@ -244,16 +232,20 @@ class StatementExecution:
                 statement if statement.limit is not None else replace(statement, limit=submitted.limit)
             )
         if isinstance(statement, Explain):
-            lines = explain_plan(plan_query(statement.select, self._fetch_catalog()), sort_rows=MAX_SORT_ROWS)
-            plan = {"type": "QueryExecutionPlan", "prettyPrint": "\n".join(lines)}
-            return iter([ComputedRow({"executionPlan": plan, "executionPlanAsString": plan["prettyPrint"]})])
+            return iter([build_plan_row(statement.select, self._fetch_catalog())])
         if not isinstance(statement, WriteStatement):
             raise StatementNotSupported(what=f"{submitted.text.split()[0].upper()[:50]} over HTTP", instead="")
         if self._read_only:
             raise InvalidRequest(detail=f"Cannot execute query on non idempotent statement: {submitted.text[:200]}")
-        result = execute_command(self._session.client, self._thread, self._session.database, statement)
-        self._request.changed |= bool(result.count) or result.database is not None
-        return iter(_build_result_rows(statement, result))
+        return iter(build_result_rows(statement, self._run_change(statement)))
+
+    def _run_change(
+        self, statement: str | WriteStatement, values: Sequence[Any] = (), named: dict[str, Any] | None = None
+    ) -> CommandResult:
+        result = execute_command(self._session.client, self._thread, self._session.database, statement, values, named)
+        self._request.changed |= result.has_changed
+        self._batches = result.batches
+        return result
 
     def _execute_select(self, select: Select) -> Iterator[Row]:
         client, database = self._session.client, self._session.database
@@ -277,32 +269,9 @@ class StatementExecution:
         return Catalog(self._thread.run(self._session.client.database(self._session.database)))
 
 
-def _build_result_rows(statement: WriteStatement, result: CommandResult) -> list[Row]:
-    """Return the rows that OrientDB answers to a statement that changes something."""
-    if isinstance(statement, SchemaStatement):
-        return [] if result.database is None else [ComputedRow(_describe_schema_operation(statement, result.database))]
-    if isinstance(statement, Truncate) and isinstance(statement.target, ClassTarget):
-        name = statement.target.name
-        return [ComputedRow({"operation": "truncate class", "className": name, "count": result.count})]
-    if result.records or isinstance(statement, Insert | CreateVertex | CreateEdge):
-        return list(result.records)
-    return [ComputedRow({"count": result.count})]
-
-
-def _describe_schema_operation(statement: SchemaStatement, database: Database) -> dict[str, Any]:
-    description: dict[str, Any] = {"operation": to_lower_case(_CAMEL_CASE_BOUNDARY.sub(" ", type(statement).__name__))}
-    match statement:
-        case CreateProperty(class_name, name) | AlterProperty(class_name, name) | DropProperty(class_name, name):
-            return description | {"className": class_name, "propertyName": name}
-        case CreateCluster(name):
-            return description | {"clusterName": name, "finalId": Catalog(database).get_cluster(name).id}
-        case AlterCluster(name) | DropCluster(name):
-            return description | {"clusterName": name}
-        case CreateIndex(name):
-            return description | {"name": name}
-        case DropIndex(name):
-            return description | {"indexName": name}
-    return description | {"className": statement.name}
+def format_batch_count(batches: int) -> bytes:
+    """Return the entry of an answer which says that the changes were not one write. It is empty if they were."""
+    return b',"batches":%d' % batches if batches > 1 else b""
 
 
 def _collect_edge_rids(vertices: Iterable[RecordRow], prefix: str) -> set[RID]:

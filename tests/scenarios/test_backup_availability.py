@@ -309,14 +309,14 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
 
 
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    backed_up, write = threading.Event(), ClientDatabase.write
+    backed_up, write = threading.Event(), ClientDatabase.write_records
 
-    def write_and_pause(database: ClientDatabase, operations: Any) -> Any:
-        written = write(database, operations)
+    def write_and_pause(database: ClientDatabase, writes: Any) -> Any:
+        written = write(database, writes)
         backed_up.wait(120)
         return written
 
-    monkeypatch.setattr(ClientDatabase, "write", write_and_pause)
+    monkeypatch.setattr(ClientDatabase, "write_records", write_and_pause)
     with cluster.client() as client, ThreadPoolExecutor(1) as pool:
         update = pool.submit(client.command, SHOP, "UPDATE Item SET n = n + 1")
         try:

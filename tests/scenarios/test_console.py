@@ -101,7 +101,7 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
             )
             return sum(client.command("rush", command, name=name).count for _ in range(8))
 
-        # They take each other's positions and change the same vertex: each tries again until it is through.
+        # They change the same vertex, so each tries again until it succeeds.
         assert list(pool.map(edges, "abc")) == [8, 8, 8]
     assert rows(cluster, "SELECT out().size() AS n, out_Knows.size() AS m FROM Person WHERE name = 'hub'", "rush") == [
         {"n": 24, "m": 24}
@@ -109,6 +109,21 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
     assert rows(cluster, "SELECT count(*) AS n FROM Knows", "rush") == [{"n": 24}]
     assert "is consistent: 28 records, 96 links" in run(cluster, "--database", "rush", "-c", "CHECK DATABASE")
     run(cluster, "-c", "DROP DATABASE rush")
+
+
+def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluster: Cluster) -> None:
+    pair = (
+        "BEGIN\nLET a = CREATE VERTEX Person SET name = 'Ada'\nLET b = CREATE VERTEX Person SET name = 'Bob'\n"
+        "CREATE EDGE Knows FROM $a TO $b\nSELECT out().name AS friends FROM $a\n"
+    )
+    printed = run(cluster, "-c", f"CREATE DATABASE pair; {CLASSES} {pair} ROLLBACK; {pair} COMMIT; CHECK DATABASE")
+    assert printed.count("[Bob]") == 2
+    assert "is consistent: 3 records" in printed
+    for ending in ("", "USE people; COMMIT"):
+        answer = console(cluster, "--database", "pair", "-c", pair + ending)
+        assert answer.code == errors.InvalidTransaction.exit_code, answer.error
+    assert rows(cluster, "SELECT count(*) AS n FROM Person", "pair") == [{"n": 2}]
+    run(cluster, "-c", "DROP DATABASE pair")
 
 
 def test_check_reports_inconsistencies(cluster: Cluster) -> None:

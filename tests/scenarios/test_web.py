@@ -108,7 +108,11 @@ def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -
         command(ada, f"INSERT INTO Counter (text) VALUES {', '.join(['(?)'] * 100)}", json.dumps(["x" * 5_000] * 100))
         batches = select(bob, "SELECT text FROM Counter WHERE text IS NOT NULL")
         assert (len(batches), sum(map(len, batches))) == (2, 100)
+        script = "BEGIN; LET a = INSERT INTO Counter SET n = ?; DELETE FROM $a; COMMIT; RETURN $a[0].n"
+        assert [json.loads(row.body) for row in command(ada, script, "[7]").rows] == [{"value": 7}]
         for call, reason in (
+            (lambda: command(ada, "BEGIN; DELETE FROM Counter"), "INVALID_TRANSACTION"),
+            (lambda: command(bob, "BEGIN; DELETE FROM Counter; COMMIT"), "NOT_ALLOWED"),
             (lambda: command(bob, "DELETE FROM Counter"), "NOT_ALLOWED"),
             (lambda: select("", "SELECT FROM Counter"), "NOT_AUTHENTICATED"),
             (lambda: select("wrong", "SELECT FROM Counter"), "NOT_AUTHENTICATED"),
@@ -185,10 +189,30 @@ def test_a_user_has_its_own_rights(web: Web) -> None:
     assert web.ask("GET", "/connect/shop", Authorization=wrong)[0] == 401
 
 
-def test_a_transaction_cannot_contain_statements(web: Web) -> None:
-    steps = [operation("c", {"@class": "Counter"}), {"type": "cmd", "command": "DELETE FROM Counter"}]
-    status, content = web.ask("POST", "/batch/shop", {"transaction": True, "operations": steps})
-    assert (status, "each statement is a transaction" in content["errors"][0]["content"]) == (400, True)
+def test_a_transaction_of_records_and_statements_is_one_write(web: Web) -> None:
+    for statement in ("CREATE CLASS Item", "CREATE PROPERTY Item.n INTEGER (MAX 1)"):
+        web.rows(statement)
+    web.rows(f"INSERT INTO Item (n) VALUES {'(0), ' * 600}(1)")
+
+    def run_batch(*operations: dict[str, Any], transaction: bool = True) -> tuple[int, Any]:
+        return web.ask("POST", "/batch/shop", {"transaction": transaction, "operations": operations})
+
+    def script(text: str, **parameters: Any) -> dict[str, Any]:
+        return {"type": "script", "script": text, "parameters": parameters}
+
+    # The last record breaks the constraint.
+    assert run_batch(script("UPDATE Item SET n = n + 1"))[0] == 500
+    assert run_batch(script("DELETE FROM Item; SELEC 2"), transaction=False)[0] == 400
+    assert run_batch(script("DELETE FROM Item; CREATE CLASS Other"))[0] == 500
+    assert web.rows("SELECT count(*) AS items, sum(n) AS n FROM Item") == [{"items": 601, "n": 1}]
+    change = script("BEGIN; LET changed = UPDATE Item SET n = :n; COMMIT RETRY 3; RETURN $changed", n=0)
+    assert run_batch(operation("c", {"@class": "Item"}), change) == (200, {"result": [{"count": 602}]})
+    [item] = web.rows("SELECT FROM Item LIMIT 1")
+    for version, transaction in ((3, True), (4, False)):
+        replace = operation("u", {"@rid": item["@rid"], "n": 1})
+        assert run_batch(replace, transaction=transaction)[1]["result"] == [item | {"n": 1, "@version": version}]
+    assert web.ask("POST", SQL, "UPDATE Item SET n = 1")[1]["batches"] == 2
+    assert web.rows("BEGIN; DELETE FROM Item; COMMIT") == [{"operation": "commit"}]
 
 
 def test_an_export_has_all_records(web: Web, cluster: Cluster, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from quiesce.sql.console_statements import DropDatabase
 from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
 from quiesce.sql.planner import plan_target
 from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
+from quiesce.sql.script_statements import Let
 from quiesce.sql.syntax import ClassTarget, ClusterTarget, Delete, IndexTarget, QueryTarget, Target, Truncate, Update
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce_tools.cli.commands.databases import describe_database_loss
@@ -23,6 +24,8 @@ def is_destructive(statement: Statement) -> bool:
     match statement:
         case DropDatabase() | DropClass() | DropCluster() | DropIndex() | DropProperty():
             return True
+        case Let(source=source):
+            return isinstance(source, Truncate | Update | Delete) and is_destructive(source)
         case Truncate(target=target) | Update(target=target, where=None) | Delete(target=target, where=None):
             return _selects_all_records(target)
     return False
@@ -35,7 +38,10 @@ def _selects_all_records(target: Target) -> bool:
             and target.select.target is not None
             and _selects_all_records(target.select.target)
         )
-    return isinstance(target, ClassTarget | ClusterTarget | IndexTarget)
+    if isinstance(target, ClassTarget):
+        # A variable names its records.
+        return not target.name.startswith("$")
+    return isinstance(target, ClusterTarget | IndexTarget)
 
 
 def describe_statement_loss(statement: Statement, session: ConsoleSession) -> str:
@@ -45,6 +51,8 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
         QuiesceError: the statement names something that does not exist.
     """
     match statement:
+        case Let(source=Truncate() | Update() | Delete() as source):
+            return describe_statement_loss(source, session)
         case DropDatabase(address) if address is not None and address.cluster:
             with Client(address.cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(address.cluster)) as client:
                 return f"{describe_database_loss(client.database(address.name))} Its cluster is {address.cluster}."
@@ -95,7 +103,7 @@ def _describe_target(target: Target, catalog: Catalog) -> str:
             return "all records that its query returns"
 
 
-_DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE", re.IGNORECASE)
+_DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE|LET", re.IGNORECASE)
 _MAX_LISTED_LOSSES = 10
 
 

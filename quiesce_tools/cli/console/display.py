@@ -445,6 +445,11 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
     ),
     "CREATE VERTEX": ("CREATE VERTEX [class] [SET ... | CONTENT {...}]", "Create a vertex."),
     "CREATE EDGE": ("CREATE EDGE [class] FROM #1:2 | (SELECT ...) TO ... [SET ...]", "Create edges between vertices."),
+    "BEGIN": ("BEGIN", "Open a transaction. Its statements read one state, and are applied together."),
+    "COMMIT": ("COMMIT [RETRY n]", "Apply the transaction. RETRY runs it again after a conflict."),
+    "ROLLBACK": ("ROLLBACK", "Discard the changes of the transaction."),
+    "LET": ("LET name = statement | expression", "Store rows or a value in the variable $name."),
+    "RETURN": ("RETURN $name | expression", "Show a variable or a value. It is the last statement of a script."),
     "CREATE CLASS": (
         "CREATE CLASS name [IF NOT EXISTS] [EXTENDS a, b] [CLUSTER id, ...] [ABSTRACT]",
         "Create a class.",

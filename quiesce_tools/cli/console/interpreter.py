@@ -9,6 +9,8 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, TypeVar, assert_never, cast, get_args
 
@@ -17,6 +19,7 @@ import click
 from quiesce.client import Backups, Client
 from quiesce.errors import (
     InvalidRequest,
+    InvalidTransaction,
     QuiesceError,
     StatementNotSupported,
     UnfitValue,
@@ -42,8 +45,8 @@ from quiesce.sql.console_statements import (
     ShowSetting,
     TransferStatement,
 )
+from quiesce.sql.execution import CommandResult
 from quiesce.sql.parser import Statement, parse_statement, split_script
-from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.schema_statements import (
     AlterClass,
@@ -59,6 +62,8 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     SchemaStatement,
 )
+from quiesce.sql.script_statements import Begin, Commit, ControlStatement, Let, Return, Rollback
+from quiesce.sql.scripts import check_script
 from quiesce.sql.syntax import (
     CreateEdge,
     CreateVertex,
@@ -67,10 +72,12 @@ from quiesce.sql.syntax import (
     Explain,
     Insert,
     RecordStatement,
+    RecordTarget,
     Select,
     Truncate,
     Update,
 )
+from quiesce.sql.transactions import build_schema_statement_error
 from quiesce_core.orientdb.options import parse_import_options
 from quiesce_tools.cli.console import display
 from quiesce_tools.cli.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
@@ -95,10 +102,16 @@ class Interpreter:
             QuiesceError: the statement failed.
             click.Abort: the user did not confirm it.
         """
+        if self._session.in_transaction:
+            _check_allowed_in_transaction(statement)
+            if isinstance(statement, Exit):
+                self._run_control_statement(Rollback())
         if is_destructive(statement):
             self._output.confirm_loss(lambda: describe_statement_loss(statement, self._session))
         if isinstance(statement, _RECORD_STATEMENTS):
             run_dml_statement(cast("RecordStatement", statement), self._session, self._output)
+        elif isinstance(statement, ControlStatement):
+            self._run_control_statement(statement)
         elif isinstance(statement, _SCHEMA_STATEMENTS):
             run_schema_statement(cast("SchemaStatement", statement), self._session, self._output)
         else:
@@ -109,8 +122,9 @@ class Interpreter:
         match statement:
             case Select():
                 self._run_select(statement)
-            case Explain(select):
-                lines = explain_plan(plan_query(select, self._session.fetch_catalog()), sort_rows=MAX_SORT_ROWS)
+            case Explain():
+                [row] = self._session.script.execute(statement).rows
+                lines = row["executionPlanAsString"].split("\n")
                 self._output.print_result({"plan": lines}, "\n".join(lines))
             case Connect() | Disconnect() | CreateDatabase() | DropDatabase():
                 self._run_database_statement(statement)
@@ -133,11 +147,40 @@ class Interpreter:
             case _:
                 assert_never(statement)
 
+    def _run_control_statement(self, statement: ControlStatement) -> None:
+        result = self._session.script.execute(statement)
+        match statement:
+            case Begin():
+                self._output.print_result({"transaction": "open"}, "Transaction is running.")
+            case Commit():
+                final_ids = {str(rid): str(final_id) for rid, final_id in self._session.script.final_ids.items()}
+                lines = [
+                    f"{rid} is now {final_id}." for rid, final_id in islice(final_ids.items(), _MAX_LISTED_RECORDS)
+                ]
+                self._output.print_result(
+                    {"transaction": "committed", "count": result.count, "ids": final_ids},
+                    "\n".join([*lines, "Transaction has been committed."]),
+                )
+            case Rollback():
+                self._output.print_result({"transaction": "rolled back"}, "Transaction has been rolled back.")
+            case Let(name):
+                details, batch_text = _describe_batches(result)
+                self._output.print_result({"variable": name, **details}, f"Variable {name} is set.{batch_text}")
+            case Return():
+                self._print_query_result(lambda: iter(result.rows))
+
     # --- queries
 
     def _run_select(self, statement: Select) -> None:
-        session, started_s = self._session, time.monotonic()
-        count, has_more = self._print_rows(session.client.query(session.database_name, statement))
+        limit = self._session.settings.limit
+        if self._session.in_transaction and statement.limit is None and limit >= 0 and not self._output.structured:
+            # A transaction computes all rows at once. One more than the limit shows whether there are more.
+            statement = replace(statement, limit=limit + 1)
+        self._print_query_result(lambda: self._session.script.stream_query(statement))
+
+    def _print_query_result(self, run_query: Callable[[], Iterator[Row]]) -> None:
+        started_s = time.monotonic()
+        count, has_more = self._print_rows(run_query())
         seconds = time.monotonic() - started_s
         text = f"\n{count} item(s) found. Query executed in {seconds:.3f} sec(s)."
         if has_more:
@@ -178,10 +221,10 @@ class Interpreter:
     def _show_record(self, statement: LoadRecord | DisplayRecord) -> None:
         session = self._session
         if isinstance(statement, LoadRecord):
-            records = session.client.get(session.database_name, [statement.rid])
-            if not records:
+            rows = list(session.script.stream_query(Select(target=RecordTarget((statement.rid,)))))
+            if not rows:
                 raise UnknownRecord(rid=statement.rid, database=session.database_name)
-            session.record = RecordRow.from_record(records[statement.rid])
+            session.record = cast("RecordRow", rows[0])
         else:
             if not 0 <= statement.number < len(session.result):
                 raise InvalidRequest(
@@ -354,7 +397,7 @@ def run_dml_statement(statement: RecordStatement, session: ConsoleSession, outpu
         QuiesceError: the statement failed, and no record was changed.
     """
     started_s = time.monotonic()
-    result = session.client.command(session.database_name, statement)
+    result = session.script.execute(statement)
     seconds = f"{time.monotonic() - started_s:.3f} sec(s)."
     verb = _VERBS[type(statement)]
     if isinstance(statement, Insert | CreateVertex | CreateEdge):
@@ -366,7 +409,24 @@ def run_dml_statement(statement: RecordStatement, session: ConsoleSession, outpu
         ]
         output.print_result({"count": result.count, "records": records}, "\n".join(lines))
     else:
-        output.print_result({"count": result.count}, f"{verb} record(s) '{result.count}' in {seconds}")
+        details, batch_text = _describe_batches(result)
+        text = f"{verb} record(s) '{result.count}' in {seconds}{batch_text}"
+        output.print_result({"count": result.count, **details}, text)
+
+
+def _describe_batches(result: CommandResult) -> tuple[dict[str, int], str]:
+    """Return the JSON and the line which say that a statement needed several writes. They are empty if it did not."""
+    if result.batches <= 1:
+        return {}, ""
+    text = f"\nThe changes were applied in {result.batches} batches. Between BEGIN and COMMIT they are one write."
+    return {"batches": result.batches}, text
+
+
+def _check_allowed_in_transaction(statement: Statement) -> None:
+    if isinstance(statement, SchemaStatement):
+        raise build_schema_statement_error()
+    if isinstance(statement, Connect | Disconnect | CreateDatabase | DropDatabase | TransferStatement):
+        raise InvalidTransaction(detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first")
 
 
 def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, output: Output) -> None:
@@ -578,9 +638,13 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
         ConfirmationRequired: a statement is destructive, there was no `--yes`, and there is no terminal to ask on.
             Nothing has been executed.
         click.Abort: the answer was not yes. Nothing has been executed.
-        QuiesceError: a statement failed. The statements before it have been executed.
+        InvalidStatement, InvalidTransaction: the script is not valid. Nothing has been executed.
+        QuiesceError: a statement failed. The statements before it have been executed, except for an open transaction.
     """
     pieces = list(split_script(script))
+    # The trees of a long script would not fit into memory, so each statement is parsed twice.
+    statements = (parse_statement(piece.text, line=piece.line, column=piece.column) for piece in pieces)
+    check_script(takewhile(lambda statement: not isinstance(statement, Exit), statements))
     # A single statement is confirmed when it runs, because only then it is known what it destroys.
     if len(pieces) > 1:
         output.confirm_loss(lambda: describe_script_loss(pieces))

@@ -18,7 +18,7 @@ from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
 from quiesce.errors import QuiesceError
-from quiesce.sql.parser import get_parser, is_incomplete_statement, parse_statement, split_script
+from quiesce.sql.parser import get_parser, is_incomplete_statement, parse_script, split_script
 from quiesce_tools.cli.console.interpreter import Interpreter
 from quiesce_tools.cli.console.session import ConsoleSession
 from quiesce_tools.cli.output import Output
@@ -39,12 +39,13 @@ def run_prompt(session: ConsoleSession, output: Output) -> None:
     while True:
         names.refresh()
         location = session.first_address + ("" if session.database is None else f" db={session.database}")
+        location += " transaction" if session.in_transaction else ""
         try:
             text = prompt.prompt(f"quiesce {{{location}}}> ", prompt_continuation=_format_continuation_prompt)
         except KeyboardInterrupt:
             continue
         except EOFError:
-            return
+            text = "EXIT"
         if not _execute_input(text, interpreter, output):
             return
 
@@ -55,9 +56,8 @@ def _format_continuation_prompt(width: int, _line: int, _wrapped: int) -> str:
 
 def _execute_input(text: str, interpreter: Interpreter, output: Output) -> bool:
     """Execute the input. Return False after EXIT."""
-    pieces: Iterator[str] = (piece.text for piece in split_script(text))
     try:
-        return all(interpreter.run(parse_statement(piece)) for piece in pieces)
+        return all(map(interpreter.run, parse_script(text)))
     except QuiesceError as error:
         output.print_error(error)
     except KeyboardInterrupt:

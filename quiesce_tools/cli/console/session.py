@@ -10,6 +10,7 @@ from quiesce.client import Client
 from quiesce.errors import NoDatabaseChosen
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.scripts import ScriptSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 
 Result = TypeVar("Result")
@@ -40,6 +41,19 @@ class ConsoleSession:
     settings: ConsoleSettings = field(default_factory=ConsoleSettings)
     result: list[Row] = field(default_factory=list)
     record: RecordRow | None = None
+    _script: ScriptSession | None = None
+
+    @property
+    def script(self) -> ScriptSession:
+        """The variables and the transaction in the open database. Raises NoDatabaseChosen."""
+        if self._script is None:
+            self._script = self.client.open_script_session(self.database_name)
+        return self._script
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction is open."""
+        return self._script is not None and self._script.in_transaction
 
     @property
     def database_name(self) -> str:
@@ -59,7 +73,7 @@ class ConsoleSession:
 
     def use_database(self, database: str | None) -> None:
         """Open another database, or close the current one with None."""
-        self.database, self.result, self.record = database, [], None
+        self.database, self.result, self.record, self._script = database, [], None, None
 
     def switch_cluster(self, cluster: str, action: Callable[[Client], Result]) -> Result:
         """Call `action` with a client of another cluster, and switch to that cluster with no open database.
@@ -78,7 +92,9 @@ class ConsoleSession:
         return result
 
     def close(self) -> None:
-        """Close the connections."""
+        """Roll an open transaction back, and close the connections."""
+        if self._script is not None:
+            self._script.close()
         self.client.close()
 
     def fetch_catalog(self) -> Catalog:

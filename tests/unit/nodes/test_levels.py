@@ -3,17 +3,22 @@
 import re
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from nodes import levels
 from nodes.levels import compute_next_level
 from nodes.service.requests import Proposer
+from nodes.service.writes import WriteHandler
 from nodes.store import metadata
 from nodes.store.metadata import STORE_FORMAT
-from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
+from quiesce.errors import InvalidRequest, LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
+from quiesce.records import RID, create
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
+from quiesce.v1.record_pb2 import WriteRequest
 from tests.paths import ROOT
 from tests.unit.nodes.state.entries import Replica, command, tick
 
@@ -149,3 +154,18 @@ async def test_joining_node_redirects_to_leader_before_level_check() -> None:
     proposals = Proposer(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
     with pytest.raises(NotLeader):
         await proposals.propose(timeout_s=1, append_audit_entries={})
+
+
+def test_a_write_with_a_temporary_id_needs_level_3() -> None:
+    level = ClusterLevel(level=2)
+    reads: Any = SimpleNamespace(check_session_owner=lambda _: None)
+    consensus: Any = SimpleNamespace(check_can_propose=lambda: None)
+    writes = WriteHandler(reads, reads, Proposer(consensus, reads, lambda: level), reads)
+    request = WriteRequest(database="d", operations=[create({}, class_name="A", temporary_id=RID(-1, -2))])
+    with pytest.raises(LevelTooLow):
+        writes.validate_and_encode(request)
+    level.level = 3
+    writes.validate_and_encode(request)
+    request.operations[0].create.temporary_id = "#6:0"
+    with pytest.raises(InvalidRequest, match="not a temporary id"):
+        writes.validate_and_encode(request)

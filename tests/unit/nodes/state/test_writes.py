@@ -72,6 +72,39 @@ def test_body_is_kept_byte_by_byte(people: Replica) -> None:
     assert people.read_bodies(PERSON) == [raw]
 
 
+def create_with_id(temporary_id: str, **fields: Any) -> record_pb2.Operation:
+    operation = create("Person", **fields)
+    operation.create.temporary_id = temporary_id
+    return operation
+
+
+def test_temporary_ids_are_replaced_in_all_documents_of_a_write(people: Replica) -> None:
+    people.write(create("Person", name="Ada"))
+    texts = ['"#6:-2', "see #6:-2", "#6:-22", "#-1:-1"]
+    blob = record_pb2.Operation(create=record_pb2.Create(cluster=3, kind=BLOB, body=b'"#6:-2"'))
+    people.write(
+        update(6, 0, body("Person", name="Ada", friends=["#6:-2", "#-1:-3"], texts=texts), 1),
+        create("Person", name="Bob"),
+        create_with_id("#6:-2", name="#-1:-3"),
+        create_with_id("#-1:-3", name="Dan", me="#-1:-3"),
+        blob,
+    )
+    assert people.read_bodies(PERSON) == [
+        body("Person", name="Ada", friends=["#6:2", "#6:3"], texts=texts),
+        body("Person", name="Bob"),
+        body("Person", name="#6:3"),
+        body("Person", name="Dan", me="#6:3"),
+    ]
+    assert people.read_bodies(3) == [b'"#6:-2"']
+    with people.state.store.open_view() as view:
+        assert view.lookup("people", "Person.name", [b'["#6:3"]'], 10)[0].records
+
+
+def test_a_temporary_id_names_one_record(people: Replica) -> None:
+    outcome = people.write(create_with_id("#6:-2", name="Ada"), create_with_id("#6:-2", name="Bob"))
+    assert (outcome.failure.reason, people.read_bodies(PERSON)) == ("INVALID_REQUEST", [])
+
+
 def test_positions_are_never_used_again(people: Replica) -> None:
     people.write(create("Person", name="Ada"))
     people.write(delete(PERSON, 0))

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from quiesce.client import WriteResult, WrittenRecord
-from quiesce.errors import DuplicateKey, PositionTaken, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.errors import DuplicateKey, LevelTooLow, PositionTaken, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Record, RecordKind, encode_key
+from quiesce.records.temporary_ids import replace_temporary_ids
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parser import parse_statement
+from quiesce.sql.record_writes import RecordWrite, send_record_writes
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.syntax import Select
 from quiesce.v1.database_pb2 import Database, SchemaChange
@@ -28,6 +31,7 @@ class MemoryDatabase:
         self._next = result.next_cluster, result.next_index
         self.records: dict[RID, Record] = {}
         self._following: dict[int, int] = {}
+        self.level = 3
         self.fetches = 0
         self.lookups = 0
         self.writes = 0
@@ -65,9 +69,15 @@ class MemoryDatabase:
             cluster.next_position = self._following.get(cluster.id, 0)
         return Catalog(self.message)
 
+    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        return send_record_writes(self.write, writes, self.catalog())
+
     def write(self, operations: Sequence[Operation]) -> WriteResult:
+        if self.level < 3 and any(operation.create.temporary_id for operation in operations):
+            raise LevelTooLow(level=self.level, needed=3)
         self.before_write()
         self.writes += 1
+        final_ids: dict[str, RID] = {}
         draft, following = dict(self.records), dict(self._following)
         written: list[WrittenRecord] = []
         for operation in operations:
@@ -83,6 +93,7 @@ class MemoryDatabase:
                 following[cluster] = position + 1
                 draft[RID(cluster, position)] = Record(RID(cluster, position), 1, RecordKind.DOCUMENT, created.body)
                 written.append(WrittenRecord(RID(cluster, position), 1))
+                final_ids[created.temporary_id] = RID(cluster, position)
                 continue
             change = operation.update if kind == "update" else operation.delete
             rid = RID(change.cluster, change.position)
@@ -90,10 +101,14 @@ class MemoryDatabase:
                 raise UnknownRecord(rid=rid, database="memory")
             if change.HasField("expected_version") and change.expected_version != draft[rid].version:
                 raise StaleVersion(rid=rid, actual=draft[rid].version, expected=change.expected_version)
+            written.append(WrittenRecord(rid, draft[rid].version + (kind == "update")))
             if kind == "delete":
                 del draft[rid]
             else:
                 draft[rid] = Record(rid, draft[rid].version + 1, RecordKind.DOCUMENT, operation.update.body)
+        for rid, _ in written:
+            if rid in draft:
+                draft[rid] = replace(draft[rid], body=replace_temporary_ids(draft[rid].body, final_ids))
         self._check_unique(draft)
         self.records, self._following = draft, following
         return WriteResult(self.writes, written)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -22,6 +23,8 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document, LinkBag, LinkSet, Long, encode_document, update
 from quiesce.sql import changes
+from quiesce.sql.execution import run_command
+from quiesce.sql.parser import parse_statement
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase
 
 
@@ -234,7 +237,7 @@ def test_condition_is_rechecked_after_a_concurrent_change(memory: MemoryDatabase
     assert (read_person(memory, "Ada")["age"], read_person(memory, "Bob")["age"]) == (6, 100)
 
 
-def test_create_edge_retries_if_its_position_is_taken(memory: MemoryDatabase) -> None:
+def test_create_edge_retries_if_its_vertices_have_changed(memory: MemoryDatabase) -> None:
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
     run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {bob} to {ada}"))
     memory.run(f"create edge Knows from {ada} to {bob}")
@@ -242,7 +245,95 @@ def test_create_edge_retries_if_its_position_is_taken(memory: MemoryDatabase) ->
     assert len(read_person(memory, "Ada")["in_Knows"]) == len(read_person(memory, "Ada")["out_Knows"]) == 1
 
 
-def test_conflict_retries_are_limited(memory: MemoryDatabase) -> None:
+@pytest.mark.parametrize(("level", "writes"), [(3, 2), (2, 3)])
+def test_unrelated_edges_conflict_only_below_level_3(memory: MemoryDatabase, level: int, writes: int) -> None:
+    ada, bob, cy, dan = (create_person(memory, name) for name in ("Ada", "Bob", "Cy", "Dan"))
+    memory.level, memory.writes = level, 0
+    run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {cy} to {dan}"))
+    [edge] = memory.run(f"create edge Knows from {ada} to {bob}")
+    assert memory.writes == writes
+    assert read_person(memory, "Ada")["out_Knows"] == read_person(memory, "Bob")["in_Knows"] == [edge["@rid"]]
+    assert memory.records[edge["@rid"]]["out"] == ada
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "delete vertex Person where state = 'old'",
+        "delete vertex Person where state is not null and @version = 3",
+        "delete vertex (select from Person where state = 'old')",
+        "delete edge Knows where state = 'old'",
+        "delete edge Knows from (select from Person) where state = 'old'",
+        "delete from Person where state = 'old' unsafe",
+        "update (select from Person where state = 'old') set state = 'lost'",
+    ],
+)
+def test_a_record_that_no_longer_matches_is_left_alone(memory: MemoryDatabase, statement: str) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    [edge] = memory.run(f"create edge Knows from {ada} to {bob} set state = 'old'")
+    memory.run(f"update {ada} set state = 'old'")
+    run_before_next_write(memory, lambda: memory.run(f"update [{ada}, {edge['@rid']}] set state = 'keep'"))
+    assert memory.run(statement) == 0
+    assert [record.get("state") for record in memory.records.values()] == ["keep", None, "keep"]
+
+
+def test_own_batches_do_not_change_what_delete_vertex_matches(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory.run("insert into Person (age) values (1), (2), (3)")
+    memory.run("create edge Knows from (select from Person) to (select from Person)")
+    monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
+    assert memory.run("delete vertex Person where out().size() = 3") == 3
+    assert memory.records == {}
+
+
+def test_a_vertex_with_too_many_edges_for_one_write_is_deleted(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 2)
+    hub = create_person(memory, "Hub")
+    memory.run("insert into Person (age) values (1), (2), (3), (4)")
+    memory.run(f"create edge Knows from {hub} to (select from Person)")
+    result = run_command(memory, parse_statement(f"delete vertex {hub} where @version = 2"))
+    assert (result.count, result.batches) == (1, 3)
+    assert [record["in_Knows"] for record in memory.records.values()] == [[]] * 4
+
+
+def test_delete_vertex_is_linear_in_its_edges(memory: MemoryDatabase) -> None:
+    def count_calls(edges: int) -> int:
+        hub = create_person(memory, "Hub")
+        memory.run(f"insert into Person (age) values {', '.join([f'({edges})'] * edges)}")
+        memory.run(f"create edge Knows from {hub} to (select from Person where age = {edges})")
+        with cProfile.Profile() as profile:
+            assert memory.run(f"delete vertex {hub}") == 1
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert count_calls(200) < 5 * count_calls(50)
+
+
+def test_limit_of_delete_edge_counts_only_edges_between_the_vertices(memory: MemoryDatabase) -> None:
+    ada, bob, cy = (create_person(memory, name) for name in ("Ada", "Bob", "Cy"))
+    memory.run(f"create edge Knows from {ada} to [{bob}, {cy}, {cy}]")
+    assert memory.run(f"delete edge Knows from {ada} to {cy} limit 1") == 1
+    assert memory.run(f"select out() as ends from {ada}") == [{"ends": [bob, cy]}]
+
+
+def test_only_from_and_to_give_the_ends_of_a_new_edge(memory: MemoryDatabase) -> None:
+    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    [edge] = memory.run(f"create edge Knows from {ada} to {bob} content {{'out': '{bob}', 'in': 5, 'since': 1}}")
+    assert (edge["out"], edge["in"], edge["since"]) == (ada, bob, 1)
+    with pytest.raises(UnfitValue, match="FROM and TO"):
+        memory.run(f"create edge Knows from {ada} to {bob} set out = {bob}")
+
+
+def test_a_record_that_a_target_repeats_is_changed_once(memory: MemoryDatabase) -> None:
+    ada = create_person(memory, "Ada", age=1)
+    assert memory.run(f"update [{ada}, {ada}] set age = age + 1") == 1
+    assert read_person(memory, "Ada")["age"] == 2
+
+
+def test_conflict_retries_are_limited(memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "MAX_CONFLICT_RETRIES", 2)
     ada = create_person(memory, "Ada")
     quiet: list[int] = []
 
@@ -263,8 +354,8 @@ def test_failure_between_batches_reports_partly_applied(
     monkeypatch.setattr(changes, "BATCH_RECORDS", 2)
     memory.run(f"insert into Person (age) values {', '.join(f'({n})' for n in range(5))}")
     memory.writes = 0
-    assert memory.run("update Person set age = age + 1") == 5
-    assert memory.writes == 3
+    result = run_command(memory, parse_statement("update Person set age = age + 1"))
+    assert (result.count, result.batches, memory.writes) == (5, 3, 3)
     left = [2]
 
     def fail() -> None:
@@ -292,7 +383,10 @@ def test_failure_between_batches_reports_partly_applied(
         memory.run("update Person set age = 0")
 
 
-def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(memory: MemoryDatabase) -> None:
+def test_a_record_of_the_wrong_kind_after_deletions_is_reported_as_partly_applied(
+    memory: MemoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
     vertex = create_person(memory, "Ada")
     memory.run("create class Note")
     [note] = memory.run("insert into Note set text = 'no vertex'")

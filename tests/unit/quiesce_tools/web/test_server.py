@@ -271,7 +271,10 @@ def test_invalid_studio_archive_is_refused(tmp_path: Path) -> None:
 
 
 async def test_batch_failure_after_a_change_reports_the_change(server: WebServer, cluster: FakeCluster) -> None:
-    steps = [{"type": "cmd", "command": "INSERT INTO P SET n = 1"}, {"type": "cmd", "command": "INSERT INTO"}]
+    steps = [
+        {"type": "cmd", "command": "INSERT INTO P SET n = 1"},
+        {"type": "cmd", "command": "INSERT INTO Nothing SET n = 1"},
+    ]
     answer = await send_request(server, "POST", "/batch/d", LOGGED_IN, json.dumps({"operations": steps}).encode())
     assert (answer.status, len(cluster.applied)) == (500, 1)
     assert "The database was changed" in answer.error

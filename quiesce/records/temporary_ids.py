@@ -1,0 +1,55 @@
+"""Temporary ids: with them, the records of one write link to each other before the cluster has chosen their ids.
+
+A temporary id has a position below -1. See docs/decisions/0110-transactions.md.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import secrets
+from collections.abc import Mapping
+
+from quiesce.records.types import RID
+
+# OrientDB's link without a target.
+NO_TARGET = RID(-1, -1)
+_TEMPORARY_ID = r"#-?[0-9]{1,5}:-[0-9]{1,19}"
+# A whole JSON string. After a backslash, the first quote would be a part of a longer string.
+_QUOTED_ID = re.compile(rb'"(?<!\\")(%b)"' % _TEMPORARY_ID.encode())
+_ALLOCATED_POSITIONS = range(-(10**13) + 1, -(10**12) + 1)
+# The start is random, so that an id equals no stored text, and no id that another process has shown to its user.
+_next_positions = itertools.count(_ALLOCATED_POSITIONS.start + secrets.randbelow(len(_ALLOCATED_POSITIONS) // 2))
+
+
+def allocate_temporary_id(cluster: int) -> RID:
+    """Return a new temporary id for a record that will be created in this record cluster."""
+    return RID(cluster, next(_next_positions))
+
+
+def is_allocated_id(rid: RID) -> bool:
+    """Return whether an id has the form that `allocate_temporary_id` returns."""
+    return rid.position in _ALLOCATED_POSITIONS
+
+
+def is_valid_temporary_id(text: str) -> bool:
+    """Return whether a text, such as `#12:-2`, can be the temporary id of a new record."""
+    return re.fullmatch(_TEMPORARY_ID, text) is not None and RID.parse(text).position < -1
+
+
+def find_temporary_links(body: bytes) -> set[RID]:
+    """Return the ids with a negative position in the body of a document."""
+    return {RID.parse(text.decode()) for text in _QUOTED_ID.findall(body)}
+
+
+def replace_temporary_ids(body: bytes, final_ids: Mapping[str, RID]) -> bytes:
+    """Return a body in which each JSON string that is a key of `final_ids` is replaced. All other bytes stay.
+
+    The nodes apply writes with this function, so its result must never change.
+    """
+
+    def replace_match(match: re.Match[bytes]) -> bytes:
+        rid = final_ids.get(match[1].decode())
+        return match[0] if rid is None else b'"#%d:%d"' % rid
+
+    return _QUOTED_ID.sub(replace_match, body)

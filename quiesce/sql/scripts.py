@@ -1,0 +1,425 @@
+"""Runs statements one after the other, with variables and transactions: a script, the console, a program's block."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeAlias
+
+from quiesce.errors import (
+    InvalidTransaction,
+    QuiesceError,
+    StatementNotSupported,
+    TransactionAborted,
+    wrap_errors_after_change,
+)
+from quiesce.records import RID
+from quiesce.records.temporary_ids import is_allocated_id
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.changes import StatementProgress
+from quiesce.sql.console_statements import ConsoleStatement
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.execution import (
+    MAX_ATTEMPTS,
+    CommandResult,
+    WriteStatement,
+    execute_write_statement,
+    run_command,
+    run_query,
+)
+from quiesce.sql.parser import Statement
+from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
+from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.record_writes import CONFLICTS, back_off_after_conflict
+from quiesce.sql.rows import ComputedRow, Row
+from quiesce.sql.schema_statements import (
+    AlterCluster,
+    AlterProperty,
+    CreateCluster,
+    CreateIndex,
+    CreateProperty,
+    DropCluster,
+    DropIndex,
+    DropProperty,
+    SchemaStatement,
+)
+from quiesce.sql.script_statements import Begin, Commit, Let, Return, Rollback
+from quiesce.sql.syntax import (
+    ClassTarget,
+    CreateEdge,
+    CreateVertex,
+    Explain,
+    Field,
+    Insert,
+    Literal,
+    Projection,
+    RecordTarget,
+    Select,
+    Subquery,
+    Truncate,
+)
+from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
+from quiesce.sql.variables import Variable, VariableStore, bind_variables, find_variable_names, walk_syntax_tree
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import Database
+
+# A statement, or a function that reads the database and returns the statement to run.
+ScriptStep: TypeAlias = Statement | Callable[[DatabaseAccess], Statement]
+# The variable of TRAVERSE.
+_DEPTH = "$depth"
+_CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
+
+
+def check_script(statements: Iterable[ScriptStep]) -> None:
+    """Check what can be known before a script runs.
+
+    Raises:
+        InvalidTransaction: a transaction is not closed, or contains a statement that it cannot contain; a statement
+            follows RETURN; or a variable has no LET.
+    """
+    defined_names: set[str] = set()
+    in_transaction = has_returned = False
+    for statement in statements:
+        if has_returned:
+            raise InvalidTransaction(detail="RETURN ends the script, so it must be the last statement")
+        _check_statement(statement, in_transaction=in_transaction, defined_names=defined_names)
+        if isinstance(statement, Let):
+            defined_names.add(statement.name)
+        has_returned = isinstance(statement, Return)
+        in_transaction = isinstance(statement, Begin) or (
+            in_transaction and not isinstance(statement, Commit | Rollback)
+        )
+    if in_transaction:
+        raise InvalidTransaction(detail="BEGIN has no COMMIT or ROLLBACK. A transaction must end in its script")
+
+
+def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_names: Container[str]) -> None:
+    if unknown_names := [name for name in find_variable_names(statement) - {_DEPTH} if name not in defined_names]:
+        raise InvalidTransaction(detail=f"the variable {min(unknown_names)} has no LET before its use")
+    match statement:
+        case Begin() if in_transaction:
+            raise InvalidTransaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
+        case Commit() | Rollback() if not in_transaction:
+            raise InvalidTransaction(detail="no transaction is open. BEGIN opens one")
+        case Let(name) if name == _DEPTH:
+            raise InvalidTransaction(detail=f"{_DEPTH} belongs to TRAVERSE. Choose another name")
+    if in_transaction and isinstance(statement, SchemaStatement):
+        raise build_schema_statement_error()
+
+
+def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+    """Run a script that has passed `check_script`. Return its changes together, and the rows of its last statement.
+
+    Raises:
+        FailedAfterChange, PartlyApplied: a statement failed, and earlier changes outside its transaction stay.
+        QuiesceError: a statement failed, and nothing was changed.
+    """
+    result = _run_steps(database, steps)
+    if isinstance(steps[-1], Commit | Rollback):
+        return replace(result, rows=[ComputedRow({"operation": to_lower_case(type(steps[-1]).__name__)})])
+    return result
+
+
+def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+    """Run a script as `run_script` does, but apply all of its changes, or none. Its own transactions become one.
+
+    Raises:
+        InvalidTransaction: the script changes the schema, or rolls back a part of its changes.
+    """
+    ends = [index for index, step in enumerate(steps) if isinstance(step, Commit | Rollback)]
+    if (
+        len(ends) == 1
+        and isinstance(steps[0], Begin)
+        and all(isinstance(step, Select | Return) for step in steps[ends[0] + 1 :])
+    ):
+        return run_script(database, steps)
+    if any(isinstance(step, Rollback) for step in steps):
+        raise InvalidTransaction(detail="ROLLBACK cannot discard a part of a transaction")
+    if any(isinstance(step, SchemaStatement) for step in steps):
+        raise build_schema_statement_error()
+    retries = max((step.retries for step in steps if isinstance(step, Commit)), default=0)
+    return _run_steps(
+        database, [Begin(), *(step for step in steps if not isinstance(step, Begin | Commit)), Commit(retries)]
+    )
+
+
+def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+    if any(isinstance(step, ConsoleStatement) for step in steps):
+        raise StatementNotSupported(what="A command of the console in this script", instead=": use `quiesce console`")
+    committed: list[CommandResult] = []
+    result = CommandResult()
+    with contextlib.closing(ScriptSession(database, replays_after_failure=True)) as session:
+        for step in steps:
+            with wrap_errors_after_change("The database was changed", happened=bool(committed)):
+                result = session.execute(step)
+            if result.has_changed:
+                committed.append(replace(result, rows=()))
+    return CommandResult(
+        count=sum(change.count for change in committed),
+        records=[record for change in committed for record in change.records],
+        database=next((change.database for change in reversed(committed) if change.database is not None), None),
+        batches=sum(change.batches for change in committed),
+        rows=result.rows,
+    )
+
+
+@dataclass(slots=True)
+class _OpenTransaction:
+    """A transaction, and what is needed to run it again."""
+
+    staged: StagedTransaction
+    variables_at_begin: dict[str, Variable]
+    steps: list[ScriptStep] = field(default_factory=list)
+    count: int = 0
+    created: list[Row] = field(default_factory=list)
+    last_rows: Sequence[Row] = ()
+    # The error with which the view has ended.
+    view_error: QuiesceError | None = None
+
+
+class ScriptSession:
+    """The variables and the open transaction of a sequence of statements. The caller must close it.
+
+    Args:
+        database: the database of the statements.
+        replays_after_failure: run a transaction again if the node of its view fails. This is only right if no person
+            or program has decided anything by the results of its statements.
+    """
+
+    def __init__(self, database: DatabaseAccess, *, replays_after_failure: bool = False) -> None:
+        self._database = database
+        self._replays_after_failure = replays_after_failure
+        self._variables = VariableStore({})
+        self._transaction: _OpenTransaction | None = None
+        # The ids of the records that the last commit has created, by their temporary ids.
+        self.final_ids: dict[RID, RID] = {}
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction is open."""
+        return self._transaction is not None
+
+    def close(self) -> None:
+        """Roll the open transaction back, if there is one."""
+        transaction, self._transaction = self._transaction, None
+        if transaction is not None:
+            transaction.staged.close()
+
+    def execute(self, step: ScriptStep) -> CommandResult:
+        """Run a statement. If it fails inside a transaction, it has no effect, and the transaction stays open.
+
+        COMMIT ends the transaction, also if it fails. It returns all changes, and the rows of the statement before it.
+
+        Raises:
+            InvalidTransaction: the statement cannot run inside a transaction, or outside; or a variable has no LET.
+            TransactionAborted: the view of the transaction has ended.
+        """
+        _check_statement(step, in_transaction=self.in_transaction, defined_names=self._variables.by_name)
+        match step:
+            case Begin():
+                self._transaction = _OpenTransaction(StagedTransaction(self._database), dict(self._variables.by_name))
+            case Commit(retries):
+                try:
+                    return self._commit(retries)
+                finally:
+                    self.close()
+            case Rollback():
+                self.close()
+            case _ if self.in_transaction:
+                return self._run_in_transaction(lambda transaction: self._stage_step(transaction, step))
+            case _:
+                return self._run_step(step)
+        return CommandResult()
+
+    def stream_query(self, select: Select) -> Iterator[Row]:
+        """Yield the rows of a query. Inside a transaction, all rows are computed first."""
+        if self.in_transaction:
+            return iter(self.execute(select).rows)
+        return run_query(self._database, self._bind_variables(select))
+
+    # --- transactions
+
+    def _run_in_transaction(
+        self, action: Callable[[_OpenTransaction], CommandResult], *, replay: bool = False
+    ) -> CommandResult:
+        """Call `action` with the open transaction. With `replay`, first run its steps again on a new view."""
+        for _ in range(MAX_ATTEMPTS if self._replays_after_failure else 1):
+            transaction = self._get_transaction()
+            if transaction.view_error is not None and not self._replays_after_failure:
+                break
+            try:
+                return action(self._replay(transaction) if replay or transaction.view_error else transaction)
+            except QuiesceError as error:
+                if not self._database.is_view_lost(error):
+                    raise
+                self._get_transaction().view_error = error
+        raise TransactionAborted(cause=str(self._get_transaction().view_error).removesuffix("."))
+
+    def _get_transaction(self) -> _OpenTransaction:
+        if self._transaction is None:
+            raise AssertionError
+        return self._transaction
+
+    def _replay(self, previous: _OpenTransaction) -> _OpenTransaction:
+        previous.staged.close()
+        self._variables = VariableStore(previous.variables_at_begin)
+        transaction = _OpenTransaction(StagedTransaction(self._database), previous.variables_at_begin)
+        self._transaction = transaction
+        try:
+            for step in previous.steps:
+                self._stage_step(transaction, step)
+        finally:
+            # If this view is lost too, the next replay needs all steps.
+            transaction.steps = previous.steps
+        return transaction
+
+    def _stage_step(self, transaction: _OpenTransaction, step: ScriptStep) -> CommandResult:
+        with transaction.staged.savepoint():
+            result = self._run_step(step)
+        transaction.steps.append(step)
+        transaction.count += result.count
+        transaction.created += result.records
+        transaction.last_rows = result.rows
+        return result
+
+    def _commit(self, retries: int) -> CommandResult:
+        for retry in range(retries):
+            try:
+                return self._run_in_transaction(self._commit_once, replay=retry > 0)
+            except CONFLICTS:
+                # A new run gives the new records other temporary ids.
+                if any(map(_names_temporary_id, self._get_transaction().steps)):
+                    raise
+            back_off_after_conflict(retry)
+        return self._run_in_transaction(self._commit_once, replay=retries > 0)
+
+    def _commit_once(self, transaction: _OpenTransaction) -> CommandResult:
+        staged = transaction.staged
+        if not self._replays_after_failure:
+            # A transaction that was left open must not commit at any later time.
+            staged.check_view_open()
+        has_written = staged.commit()
+        self.final_ids = staged.final_ids
+        variables = self._variables.by_name
+        variables.update({name: self._refresh_variable(variable) for name, variable in variables.items()})
+        created = [row for row in staged.refresh_value(transaction.created) if not is_allocated_id(row.rid)]
+        rows = staged.refresh_value(list(transaction.last_rows))
+        return CommandResult(transaction.count, created, batches=int(has_written), rows=rows)
+
+    # --- statements
+
+    def _run_step(self, step: ScriptStep) -> CommandResult:
+        database = self._database if self._transaction is None else self._transaction.staged
+        match statement := step(database) if callable(step) else step:
+            case Let(name, source):
+                variable, result = self._evaluate_source(source)
+                with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+                    self._variables.store(name, variable)
+                return replace(result, rows=())
+            case Return(source):
+                return CommandResult(rows=() if source is None else self._to_rows(self._evaluate_source(source)[0]))
+            case Explain(select):
+                with database.open_view() as view:
+                    return CommandResult(rows=[build_plan_row(self._bind_variables(select), view.catalog)])
+            case Select():
+                return CommandResult(rows=self._collect_rows(statement))
+        statement = self._bind_variables(statement)
+        if self._transaction is None:
+            result = run_command(database, statement)
+        else:
+            result = execute_write_statement(database, statement, StatementProgress())
+        return replace(result, rows=build_result_rows(statement, result))
+
+    def _collect_rows(self, select: Select) -> list[Row]:
+        select = self._bind_variables(select)
+        if self._transaction is None:
+            with contextlib.closing(run_query(self._database, select)) as rows:
+                return MemoryLimits().collect_rows(rows)
+        with self._transaction.staged.open_view() as view:
+            return MemoryLimits().collect_rows(QueryExecutor(view).execute_select(select))
+
+    # --- variables
+
+    def _evaluate_source(self, source: Any) -> tuple[Variable, CommandResult]:
+        """Run the right side of LET or RETURN. Return its value, and its changes."""
+        match source:
+            case Field(name) if name in self._variables.by_name:
+                return self._refresh_variable(self._variables.by_name[name]), CommandResult()
+            case Subquery(select):
+                source = select
+        if isinstance(source, Select | WriteStatement):
+            result = self._run_step(source)
+            return Variable(result.rows), result
+        [row] = self._collect_rows(Select((Projection(source, "value"),)))
+        return Variable(value=row["value"]), CommandResult()
+
+    def _to_rows(self, variable: Variable) -> Sequence[Row]:
+        """Return the rows of RETURN. As in OrientDB, a link gives its record, and another value one row."""
+        if variable.rows is not None:
+            return variable.rows
+        if not isinstance(variable.value, RID):
+            return [ComputedRow({"value": variable.value})]
+        # After the commit, the database may already have the changes of other clients.
+        rows = (row for stored in reversed(self._variables.by_name.values()) for row in stored.rows or ())
+        row = next((row for row in rows if row.rid == variable.value), None)
+        return self._collect_rows(Select(target=RecordTarget((variable.value,)))) if row is None else [row]
+
+    def _bind_variables(self, statement: Any) -> Any:
+        variables = self._variables.by_name
+        names = [name for name in find_variable_names(statement) if name in variables] if variables else []
+        if not names:
+            return statement
+        return bind_variables(statement, {name: self._refresh_variable(variables[name]) for name in names})
+
+    def _refresh_variable(self, variable: Variable) -> Variable:
+        if self._transaction is None:
+            return variable
+        refresh = self._transaction.staged.refresh_value
+        return Variable(None if variable.rows is None else refresh(list(variable.rows)), refresh(variable.value))
+
+
+def _names_temporary_id(step: ScriptStep) -> bool:
+    nodes = list(walk_syntax_tree(step))
+    rids = [rid for node in nodes if isinstance(node, RecordTarget) for rid in node.ids]
+    rids += [node.value for node in nodes if isinstance(node, Literal) and isinstance(node.value, RID)]
+    return any(map(is_allocated_id, rids))
+
+
+# --- the rows that OrientDB answers
+
+
+def build_plan_row(select: Select, catalog: Catalog) -> Row:
+    """Return the row of EXPLAIN."""
+    text = "\n".join(explain_plan(plan_query(select, catalog), sort_rows=MAX_SORT_ROWS))
+    plan = {"type": "QueryExecutionPlan", "prettyPrint": text}
+    return ComputedRow({"executionPlan": plan, "executionPlanAsString": text})
+
+
+def build_result_rows(statement: WriteStatement, result: CommandResult) -> list[Row]:
+    """Return the rows that OrientDB answers to a statement that changes something."""
+    if isinstance(statement, SchemaStatement):
+        return [] if result.database is None else [ComputedRow(_describe_schema_operation(statement, result.database))]
+    if isinstance(statement, Truncate) and isinstance(statement.target, ClassTarget):
+        name = statement.target.name
+        return [ComputedRow({"operation": "truncate class", "className": name, "count": result.count})]
+    if result.records or isinstance(statement, Insert | CreateVertex | CreateEdge):
+        return list(result.records)
+    return [ComputedRow({"count": result.count})]
+
+
+def _describe_schema_operation(statement: SchemaStatement, database: Database) -> dict[str, Any]:
+    description: dict[str, Any] = {"operation": to_lower_case(_CAMEL_CASE_BOUNDARY.sub(" ", type(statement).__name__))}
+    match statement:
+        case CreateProperty(class_name, name) | AlterProperty(class_name, name) | DropProperty(class_name, name):
+            return description | {"className": class_name, "propertyName": name}
+        case CreateCluster(name):
+            return description | {"clusterName": name, "finalId": Catalog(database).get_cluster(name).id}
+        case AlterCluster(name) | DropCluster(name):
+            return description | {"clusterName": name}
+        case CreateIndex(name):
+            return description | {"name": name}
+        case DropIndex(name):
+            return description | {"indexName": name}
+    return description | {"className": statement.name}
