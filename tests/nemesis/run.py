@@ -22,6 +22,7 @@ from tests.nemesis.recorder import Recorder
 from tests.nemesis.report import report, too_little
 from tests.nemesis.workload_context import Workload, WorkloadContext
 from tests.nemesis.workloads.key_pool import DATABASE
+from tests.nemesis.workloads.payments import PaymentWorkload
 from tests.nemesis.workloads.registers import RegisterWorkload
 from tests.nemesis.workloads.transfers import BankWorkload
 from tests.nemesis.workloads.unique_keys import UniqueKeyWorkload
@@ -48,7 +49,12 @@ async def run(
     recorder = Recorder(directory / "nemesis.log")
     watch = NodeMonitor(cluster, recorder, DATABASE)
     world = WorkloadContext(seed, cluster, recorder, watch)
-    workloads: list[Workload] = [RegisterWorkload(world), UniqueKeyWorkload(world), BankWorkload(world)]
+    workloads: list[Workload] = [
+        RegisterWorkload(world),
+        UniqueKeyWorkload(world),
+        BankWorkload(world),
+        PaymentWorkload(world, directory),
+    ]
     conductor = Nemesis(FaultContext(cluster, network, watch, recorder), seed)
     names = list(only) or list(FAULTS)
     background: list[asyncio.Task[None]] = []

@@ -9,6 +9,7 @@ from tests.nemesis.faults.schedule import FAULTS, steps
 from tests.nemesis.observations import VersionObservation, contradictions
 from tests.nemesis.recorder import Recorder
 from tests.nemesis.workloads.bank import BALANCE, Bank, Transfer
+from tests.nemesis.workloads.ledger import ACCOUNTS, Ledger
 
 A, B = RID(5, 0), RID(5, 1)
 
@@ -152,3 +153,27 @@ def test_seed_determines_the_schedule():
 def test_schedule_has_only_the_selected_faults():
     some = ["kill one", "partition"]
     assert {name for step in itertools.islice(steps(random.Random(1), some), 50) for name in step.faults} == set(some)
+
+
+@pytest.mark.parametrize(
+    ("changes", "outcome", "complaint"),
+    [
+        ({}, "ok", None),
+        ({B: {"balance": BALANCE}}, "ok", "the total is"),
+        ({A: {"out_Payment": []}}, "ok", "does not list exactly its edges"),
+        ({RID(6, 0): {"amount": 6}}, "ok", "its edges give"),
+        ({RID(6, 0): {"number": 1}}, "ok", "are lost"),
+        ({}, "failed", "its outcome was failed"),
+    ],
+)
+def test_ledger_checker_finds_each_contradiction(tmp_path, changes, outcome, complaint):
+    ledger, edge = Ledger("ledger", Recorder(tmp_path / "log"), [outcome, "unknown"]), RID(6, 0)
+    state = {RID(5, position): {"balance": BALANCE} for position in range(ACCOUNTS)} | {
+        A: {"balance": BALANCE - 5, "out_Payment": [edge]},
+        B: {"balance": BALANCE + 5, "in_Payment": [edge]},
+        edge: {"out": A, "in": B, "amount": 5, "number": 0},
+    }
+    ledger.check(
+        "test", {rid: fields | changes.get(rid, {}) for rid, fields in state.items()}, ledger.list_acknowledged()
+    )
+    assert [complaint in text for text in ledger.recorder.violations] == [True] * (complaint is not None)

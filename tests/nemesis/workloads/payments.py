@@ -1,0 +1,201 @@
+"""Clients that move money by SQL transactions, a reader, and backups whose snapshots are restored and checked."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from pathlib import Path
+from typing import Any
+
+from nodes.data_directory import DataDirectory
+from nodes.offline.restore import restore_node
+from nodes.store import Store
+from quiesce import AsyncBackups, AsyncClient
+from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
+from quiesce.records import Record
+from quiesce.v1.backup_pb2 import DRAIN_NEVER, JOB_STATE_SUCCEEDED, Job
+from tests.nemesis.history import Operation
+from tests.nemesis.workload_context import Contents, WorkloadContext
+from tests.nemesis.workloads.ledger import ACCOUNTS, BALANCE, Ledger, LedgerState
+from tests.scenarios.daemon import Daemon
+
+# After this many payments, another ledger is opened, because an audit reads all records of a ledger.
+_MAX_PAYMENTS = 200
+_PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 8.0
+_COORDINATOR = "127.0.0.1:7200"
+# A backup that a fault has hit must end soon, so that the next one can begin.
+_COORDINATOR_OPTIONS = ("--attempts", "1", "--checkpoint-timeout", "10s")
+_LEASE_MS = 10_000
+_SCHEMA = ("CREATE CLASS Account EXTENDS V", "CREATE CLASS Payment EXTENDS E")
+_SCRIPT = """
+BEGIN
+LET payer = SELECT FROM Account WHERE name = :payer
+LET payee = SELECT FROM Account WHERE name = :payee
+UPDATE $payer SET balance = $payer[0].balance - :amount
+CREATE EDGE Payment FROM $payer TO $payee SET number = :number, amount = :amount
+UPDATE $payee SET balance = balance + :amount
+COMMIT RETRY 2
+"""
+
+
+class PaymentWorkload:
+    """The ledgers, their clients, and the coordinator that backs them up into `directory`."""
+
+    def __init__(self, world: WorkloadContext, directory: Path) -> None:
+        self._world = world
+        self._directory = directory
+        self._repository = directory / "repository"
+        self._ledgers: list[Ledger] = []
+
+    async def prepare(self, client: AsyncClient) -> None:
+        await self._open_ledger(client)
+
+    def clients(self) -> Iterator[Coroutine[Any, Any, None]]:
+        yield self._pay("payments-script", _pay_by_script)
+        yield self._pay("payments-block", _pay_in_block)
+        yield self._audit("audit-sql")
+        yield self._back_up("backups")
+
+    def judge(self, contents: Contents) -> None:
+        for ledger in self._ledgers:
+            ledger.check("the end", contents[ledger.database], ledger.list_acknowledged())
+
+    def histories(self) -> dict[str, list[Operation]]:
+        return {}
+
+    async def _open_ledger(self, client: AsyncClient) -> None:
+        # A part of a ledger may remain after a failure, so each attempt has a new name.
+        database = f"ledger-{uuid.uuid4().hex[:8]}"
+        await client.create_database(database)
+        for statement in _SCHEMA:
+            await client.command(database, statement)
+        accounts = [{"name": name, "balance": BALANCE} for name in range(ACCOUNTS)]
+        await client.command(database, "INSERT INTO Account CONTENT :accounts", accounts=accounts)
+        self._ledgers.append(Ledger(database, self._world.recorder))
+
+    async def _pay(self, name: str, pay: Callable[..., Awaitable[None]]) -> None:
+        rng, recorder = self._world.random(name), self._world.recorder
+        async with self._world.client(name) as client:
+            async for _ in self._world.turns(rng, _PAUSE_S):
+                ledger = self._ledgers[-1]
+                number, (payer, payee) = len(ledger.outcomes), rng.sample(range(ACCOUNTS), 2)
+                ledger.outcomes.append("unknown")
+                try:
+                    await pay(
+                        client, ledger.database, payer=payer, payee=payee, amount=rng.randrange(1, 50), number=number
+                    )
+                except OutcomeUnknown:
+                    pass
+                except NotApplied as error:
+                    ledger.outcomes[number] = "failed"
+                    self._check_expected(name, error)
+                else:
+                    ledger.outcomes[number] = "ok"
+                recorder.count("sql payment", ledger.outcomes[number], changed=ledger.outcomes[number] == "ok")
+
+    async def _audit(self, name: str) -> None:
+        """Read all accounts, and then all payments, in one transaction."""
+        rng, recorder = self._world.random(name), self._world.recorder
+        async with self._world.client(name) as client:
+            async for _ in self._world.turns(rng, _AUDIT_PAUSE_S):
+                if len(self._ledgers[-1].outcomes) >= _MAX_PAYMENTS:
+                    with contextlib.suppress(QuiesceError):
+                        await self._open_ledger(client)
+                ledger = self._ledgers[-1]
+                acknowledged = ledger.list_acknowledged()
+                try:
+                    async with client.transaction(ledger.database) as tx:
+                        rows = [row for target in ("V", "E") async for row in tx.query(f"SELECT FROM {target}")]
+                except NotApplied as error:
+                    recorder.count("sql audit", "failed")
+                    self._check_expected(name, error)
+                else:
+                    recorder.count("sql audit", "ok")
+                    ledger.check(name, {row.rid: dict(row) for row in rows if row.rid}, acknowledged)
+
+    def _check_expected(self, name: str, error: QuiesceError) -> None:
+        if not (
+            isinstance(error, StaleVersion | TransactionAborted) or error.retryable or error.scope is Scope.CLUSTER
+        ):
+            self._world.recorder.violate(f"{name}: unexpected {type(error).__name__}: {error.message()}")
+
+    async def _back_up(self, name: str) -> None:
+        """Back up the newest ledger again and again. Restore each snapshot, and check it."""
+        rng, recorder = self._world.random(name), self._world.recorder
+        self._repository.mkdir()
+        arguments = ["--listen", _COORDINATOR, "--cluster", ",".join(self._world.addresses)]
+        coordinator = Daemon(
+            ["coordinator", *arguments, "--repository", str(self._repository), *_COORDINATOR_OPTIONS],
+            self._directory / "coordinator.log",
+        )
+        coordinator.start()
+        run_end = asyncio.create_task(self._world.over.wait())
+        backup: asyncio.Task[None] | None = None
+        try:
+            # The run ends without waiting for a backup, unless it has no snapshot yet.
+            while not run_end.done() or not recorder.counts["snapshot", "ok"]:
+                backup = asyncio.create_task(self._check_new_snapshot(self._ledgers[-1]))
+                await asyncio.wait(
+                    {backup, run_end} if recorder.counts["snapshot", "ok"] else {backup},
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                if backup.done():
+                    backup.result()
+                await asyncio.sleep(0.2)
+                await asyncio.wait({run_end}, timeout=rng.uniform(0, _BACKUP_PAUSE_S))
+        finally:
+            for task in filter(None, (backup, run_end)):
+                task.cancel()
+            # Its writes would keep the log growing.
+            coordinator.kill()
+
+    async def _check_new_snapshot(self, ledger: Ledger) -> None:
+        recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
+        try:
+            async with AsyncBackups(_COORDINATOR) as backups:
+                # A drain would move the leadership, and disturb the faults that aim at the leader.
+                async for progress in backups.create(
+                    databases=[ledger.database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER
+                ):
+                    job = progress.job
+        except QuiesceError as error:
+            recorder.note(f"backup: {error.message()}")
+        if job.state != JOB_STATE_SUCCEEDED:
+            recorder.count("snapshot", "failed")
+            return
+        state = await asyncio.to_thread(self._restore_ledger, job.snapshot_id, ledger.database)
+        ledger.check(f"snapshot {job.snapshot_id}", state, acknowledged)
+        recorder.count("snapshot", "ok")
+
+    def _restore_ledger(self, snapshot_id: str, database: str) -> LedgerState:
+        directory = self._directory / f"restored-{snapshot_id}"
+        restore_node(directory, self._repository, snapshot_id, 1, uuid.uuid4().hex, {1: "127.0.0.1:1"})
+        with contextlib.closing(Store(DataDirectory(directory).store)) as store, store.open_view() as view:
+            clusters = [cluster.id for cluster in view.get_database(database).clusters]
+            batches = [batch for cluster in clusters for batch in view.scan_cluster(database, cluster)]
+        shutil.rmtree(directory)
+        return {record.rid: record for batch in batches for record in map(Record.from_proto, batch)}
+
+
+async def _pay_by_script(client: AsyncClient, database: str, **parameters: int) -> None:
+    await client.command(database, _SCRIPT, **parameters)
+
+
+async def _pay_in_block(
+    client: AsyncClient, database: str, *, payer: int, payee: int, amount: int, number: int
+) -> None:
+    async with client.transaction(database) as tx:
+        accounts = {row["name"]: row async for row in tx.query("SELECT FROM Account WHERE name IN ?", [payer, payee])}
+        # The program computes the balances, so only the version checks of the commit prevent a lost update.
+        for name, change in ((payer, -amount), (payee, amount)):
+            await tx.command("UPDATE ? SET balance = ?", accounts[name], accounts[name]["balance"] + change)
+        await tx.command(
+            "CREATE EDGE Payment FROM ? TO ? SET number = ?, amount = ?",
+            accounts[payer],
+            accounts[payee],
+            number,
+            amount,
+        )
