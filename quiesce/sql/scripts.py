@@ -15,7 +15,7 @@ from quiesce.errors import (
     TransactionAborted,
     wrap_errors_after_change,
 )
-from quiesce.records import RID
+from quiesce.records import RID, Document
 from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.changes import StatementProgress
@@ -319,7 +319,7 @@ class ScriptSession:
                     self._variables.store(name, variable)
                 return replace(result, rows=())
             case Return(source):
-                return CommandResult(rows=() if source is None else self._to_rows(self._evaluate_source(source)[0]))
+                return CommandResult(rows=self._to_rows(self._evaluate_source(source or Literal(None))[0]))
             case Explain(select):
                 with database.open_view() as view:
                     return CommandResult(rows=[build_plan_row(self._bind_variables(select), view.catalog)])
@@ -356,9 +356,11 @@ class ScriptSession:
         return Variable(value=row["value"]), CommandResult()
 
     def _to_rows(self, variable: Variable) -> Sequence[Row]:
-        """Return the rows of RETURN. As in OrientDB, a link gives its record, and another value one row."""
+        """Return the rows of RETURN. As in OrientDB, a link gives its record, and a document gives its fields."""
         if variable.rows is not None:
             return variable.rows
+        if isinstance(variable.value, Document):
+            return [ComputedRow(dict(variable.value))]
         if not isinstance(variable.value, RID):
             return [ComputedRow({"value": variable.value})]
         # After the commit, the database may already have the changes of other clients.

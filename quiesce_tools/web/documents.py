@@ -237,8 +237,6 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
 
     # In one transaction, so that the change depends on the version that was checked.
     read_record = Let(_RECORD_VARIABLE, Select(target=target))
-    if kind == "d":
-        return [Begin(), build_statement, Commit(), Return()]
     return [Begin(), build_statement, read_record, Commit(), Return(Field(_RECORD_VARIABLE))]
 
 

@@ -651,6 +651,27 @@ self._working.sessions._sessions = sessions._sessions
         changes={"float(single.format_shortest()) == double": "True"},
     ),
     Mutant(
+        "failed-statement-stays-in-transaction",
+        breaks="P1: a transaction commits the first batches of a statement that has failed",
+        kill="pytest tests/unit/quiesce/sql/test_transactions.py",
+        where="quiesce.sql.scripts:ScriptSession._stage_step",
+        changes={"transaction.staged.savepoint()": "contextlib.nullcontext()"},
+    ),
+    Mutant(
+        "changed-record-is-not-matched-again",
+        breaks="P18: DELETE VERTEX deletes a vertex that no longer matches",
+        kill="pytest tests/unit/quiesce/sql/test_changes.py",
+        where="quiesce.sql.changes:WriteExecutor._recheck_batch",
+        changes={"record.rid not in matching_rids": "False"},
+    ),
+    Mutant(
+        "temporary-id-below-its-level",
+        breaks="P5: a write that an older node cannot apply gets into the log",
+        kill="pytest tests/unit/nodes/test_levels.py",
+        where="nodes.service.writes:WriteHandler.validate_and_encode",
+        changes={"Command(level=TEMPORARY_IDS_LEVEL)": "Command()"},
+    ),
+    Mutant(
         "like-wildcard-matches-line-end",
         breaks="P18: LIKE finds records that OrientDB does not find",
         kill="pytest tests/unit/quiesce/sql/test_patterns.py",

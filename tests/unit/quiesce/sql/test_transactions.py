@@ -315,7 +315,8 @@ def test_no_temporary_id_is_stored(bank: FailingDatabase) -> None:
         ),
         ("let a = update Account set x = 1; return $a", [{"count": 2}]),
         ("let a = select from Account where name = 'none'; delete vertex $a", [{"count": 0}]),
-        ("let a = 1; return", []),
+        ("let a = select name from Account; return $a[1]", [{"name": "Bob"}]),
+        ("let a = 1; return", [{"value": None}]),
     ],
 )
 def test_variables_hold_rows_or_values(bank: FailingDatabase, script: str, rows: list[dict[str, Any]]) -> None:
