@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 from typing import NamedTuple, Self
 
@@ -79,13 +80,17 @@ class StatementProgress:
 
 
 class _StatementReader:
-    """A statement on one view. Its subqueries have run."""
+    """A statement on one view."""
 
     def __init__(self, view: DatabaseView, statement: Update | Delete) -> None:
         self.view = view
         self.queries = QueryExecutor(view)
-        self.context = self.queries.build_context(statement)
         self._statement = statement
+
+    @cached_property
+    def context(self) -> EvaluationContext:
+        """The results of the subqueries. They run on first use, because most batches of a graph do not need them."""
+        return self.queries.build_context(self._statement)
 
     def find_matching_records(self) -> Iterator[RecordRow]:
         """Yield each record of the target that matches the condition once. LIMIT is not applied."""

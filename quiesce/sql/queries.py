@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from quiesce.errors import AnswerTooLarge, StatementNotSupported, StatementTooLarge
 from quiesce.records import RID, Document, Long, Record
+from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
@@ -260,7 +261,7 @@ class QueryExecutor:
                     yield from self._read_source(replace(plan, source=fallback_scan))
                 else:
                     # In the order of a scan, so that LIMIT and the order of equal rows do not depend on the index.
-                    records.sort(key=attrgetter("rid"))
+                    records.sort(key=_get_scan_position)
                     yield [RecordRow.from_record(record) for record in records if record.rid.cluster in clusters]
             case ReadIndex(name):
                 fields = self._catalog.get_index(name).fields
@@ -403,6 +404,11 @@ class QueryExecutor:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
             no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
+
+
+def _get_scan_position(record: Record) -> tuple[int, int]:
+    """Return a key that sorts records as a scan does. The new records of a transaction come last."""
+    return record.rid if record.rid.position >= 0 else (MAX_CLUSTER_ID + 1, record.rid.position)
 
 
 def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -146,7 +147,7 @@ def test_statements_have_the_same_effect_inside_a_transaction(seed: int, monkeyp
     inside, outside = ScriptSession(create_bank()), ScriptSession(create_bank())
     queries = (
         "select name, balance, out().name as payees, in().name as payers from Account order by name",
-        "select name from Account where balance in [1, 2] order by name",
+        "select name from Account where balance in [1, 2, 100]",
         "select count(*) from Account",
         "select count(*) from Transfer",
         "select count(*) from (select from Account limit 3)",
@@ -224,6 +225,14 @@ def test_a_failed_statement_has_no_effect_in_its_transaction(
         execute(session, "select from index:Account.name")
     execute(session, "commit")
     assert read_balances(bank) == [100, 100, 1]
+
+
+def test_batches_of_delete_vertex_do_not_scan_again(bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The view of a transaction runs one scan at a time, so a second scan would wait for the statement's own."""
+    monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
+    with mock.patch.object(MemoryView, "scan", autospec=True, side_effect=MemoryView.scan) as scan:
+        assert run(bank, "begin; delete vertex Account where name in (select name from Account); commit").count == 2
+    assert scan.call_count == 2
 
 
 def test_rollback_and_a_failed_commit_change_nothing(bank: FailingDatabase) -> None:
