@@ -113,20 +113,26 @@ class CommandRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     STATEMENT_FIELD_NUMBER: _builtins.int
     PARAMETERS_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     statement: _builtins.str
     parameters: _builtins.bytes
     """See SelectRequest."""
+    max_response_bytes: _builtins.int
+    """The largest answer that the caller accepts, in bytes. 0: 4 MiB. Only the answer to a script can be larger. If the
+    script has changed something, the call then fails with FAILED_AFTER_CHANGE.
+    """
     def __init__(
         self,
         *,
         database: _builtins.str = ...,
         statement: _builtins.str = ...,
         parameters: _builtins.bytes = ...,
+        max_response_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "parameters", b"parameters", "statement", b"statement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "max_response_bytes", b"max_response_bytes", "parameters", b"parameters", "statement", b"statement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,12 +12,13 @@ import grpc.aio
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
+    FailedAfterChange,
+    MaxResponseBytesExceeded,
     NotAuthenticated,
     ServerOverloaded,
-    StatementTooLarge,
     wrap_errors_after_change,
 )
-from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS, RESPONSE_BYTES
+from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
 from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
@@ -86,10 +87,9 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 response = query_pb2.CommandResponse(
                     count=result.count, created=created, batches=result.batches, rows=map(row_to_message, result.rows)
                 )
-                if response.ByteSize() > RESPONSE_BYTES:
-                    raise StatementTooLarge(
-                        limit=RESPONSE_BYTES >> 20, unit="MiB", purpose="the answer", remedy="return fewer rows"
-                    )
+            if result.has_changed and response.ByteSize() > (limit := get_max_response_bytes(request)):
+                cause = MaxResponseBytesExceeded(limit=limit).message()
+                raise FailedAfterChange(change="The database was changed", cause=cause)
             return response
 
         running = asyncio.create_task(run_statement())

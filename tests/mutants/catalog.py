@@ -1428,7 +1428,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="upgrades: a new leader stops the older nodes",
         kill="pytest tests/unit/nodes/test_levels.py",
         where="nodes.service.requests:Proposer.propose",
-        changes={"set_and_check_level(proposed, self._level())": "pass"},
+        changes={"self.check_level(proposed)": "pass"},
     ),
     Mutant(
         "a-node-does-not-notice-an-upgrade",

@@ -49,7 +49,6 @@ LIMITS = {
     "BackupPreview.candidates": NODES,
     "ClientImpact.timeline": pacing.TIMELINE_POINTS,
     "NextRun.policy": 64,
-    "CommandResponse.created": BATCH_OPERATIONS,
     "Database.allocation": 0,  # Only snapshots have it.
     "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
     "Database.clusters": 0,
