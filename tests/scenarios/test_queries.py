@@ -102,7 +102,10 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
                     "SELECT sum(amount) AS total FROM Account WHERE branch IN :b",
                     "SELECT sum(rid.amount) AS total FROM index:Account.branch WHERE :b IS NOT NULL",
                     "SELECT sum(amount) AS total FROM (SELECT expand(account) FROM Owner) WHERE branch IN :b",
-                    "SELECT (SELECT sum(amount) AS s FROM Account)[0] AS total FROM Owner WHERE :b IS NOT NULL LIMIT 1",
+                    (
+                        "SELECT (SELECT sum(amount) AS s FROM Account)[0].s AS total FROM Owner WHERE :b IS NOT NULL "
+                        "LIMIT 1"
+                    ),
                 ):
                     accounts.transferred.clear()
                     [row] = client.query("bank", statement, b=branches)

@@ -103,7 +103,7 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
         "SELECT amount + other.amount AS total FROM Account WHERE branch IN ['0#6:1', '0#6:0', '1#6:1', '1#6:0']",
         "SELECT sum(rid.amount) AS total FROM index:Account.branch",
         "SELECT sum(mine) + sum(others) AS total FROM (SELECT amount AS mine, other.amount AS others FROM #6:0)",
-        "SELECT amount + (SELECT amount FROM #6:1)[0] AS total FROM #6:0",
+        "SELECT amount + (SELECT amount FROM #6:1)[0].amount AS total FROM #6:0",
         "SELECT sum(amount) AS total FROM Account WHERE other IN (SELECT FROM Account WHERE amount > -1000000)",
     ],
 )
