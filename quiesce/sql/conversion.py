@@ -214,7 +214,7 @@ def to_milliseconds(time: date | Instant, zone: tzinfo = UTC) -> int:
 def _convert_milliseconds(milliseconds: Any, target: ValueType, zone: tzinfo) -> date | Instant:
     milliseconds = int(_convert_number(milliseconds, ValueType.LONG, zone))
     try:
-        time = (EPOCH + milliseconds * MILLISECOND).astimezone(zone)
+        time: datetime = (EPOCH + milliseconds * MILLISECOND).astimezone(zone)
     except OverflowError:
         return Instant(milliseconds)
     return time.date() if target is ValueType.DATE else time
