@@ -49,7 +49,6 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.sql.values import list_values
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[Row], Any]
@@ -220,7 +219,7 @@ def _compile_call(
 
         def follow_edges(row: Row) -> Any:
             value = start(row)
-            labels = [to_text(label) for evaluate in evaluators for label in list_values(evaluate(row))]
+            labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
             has_records = isinstance(value, RecordRow | RID) or is_collection(value)
             return graph_function(value, labels, context.links, context.catalog) if has_records else None
 

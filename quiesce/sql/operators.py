@@ -171,7 +171,13 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
         case "*":
             return _EXACT.multiply(left, right)
         case "%":
-            return _EXACT.remainder(left, right)
+            # As BigDecimal.remainder, whose quotient has the scale of the left operand minus that of the right one.
+            exponent = int(left.as_tuple().exponent) - int(right.as_tuple().exponent)
+            quotient = _EXACT.normalize(_EXACT.divide_int(left, right))
+            if quotient:
+                exponent = min(exponent, int(quotient.as_tuple().exponent))
+            quotient = _EXACT.quantize(quotient, Decimal((0, (1,), exponent)))
+            return _EXACT.subtract(left, _EXACT.multiply(quotient, right))
         case _:
             # Keep the scale of the left operand, as BigDecimal.divide does.
             scale = Decimal((0, (1,), int(left.as_tuple().exponent)))

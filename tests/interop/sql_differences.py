@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
-from itertools import combinations, product
+from itertools import combinations, permutations, product
 from typing import Any, TypeAlias
 
 from quiesce.errors import QuiesceError
@@ -28,6 +28,7 @@ from quiesce.sql.syntax import (
     Field,
     FunctionCall,
     IsDefined,
+    ListLiteral,
     MemberAccess,
     MethodCall,
     Projection,
@@ -58,7 +59,7 @@ SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
 MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
 NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
-BAGS = "CONTAINS a list or a subquery, on a LINKBAG"
+BAGS = "CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
@@ -148,6 +149,13 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
         isinstance(operand, Subquery) for operand in operands
     ):
         yield SUBQUERIES
+    first = operands[0]
+    follows_edges = isinstance(first, FunctionCall | MethodCall) and first.name.lower() in GRAPH_FUNCTIONS
+    if follows_edges and (
+        operator in ("CONTAINSALL", "CONTAINSANY")
+        or (operator == "CONTAINS" and isinstance(operands[1], Subquery | ListLiteral))
+    ):
+        yield BAGS
     if operator == "DEFINED" and not isinstance(operands[0], Field):
         yield DEFINED_PATHS
     if operator == "INSTANCEOF" and operands[0] != Field("@this"):
@@ -217,7 +225,11 @@ def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
 def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
     if operator in ("IN", "NOT IN", "CONTAINSANY") and not is_collection(right) and right is not None:
         yield SINGLE_VALUES
-    if operator == "CONTAINS" and isinstance(left, LinkBag) and is_collection(right):
+    if (
+        operator.startswith("CONTAINS")
+        and isinstance(left, LinkBag)
+        and (operator != "CONTAINS" or is_collection(right))
+    ):
         yield BAGS
     for one_side, other_side in product(_flatten(left), _flatten(right)):
         is_nested = one_side is not left or other_side is not right
@@ -241,7 +253,11 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         yield TIME_TEXTS
     if isinstance(left, str) and not isinstance(right, RID) and _has_own_text(right):
         yield TEXT_OF_OBJECTS
-    if isinstance(left, Document) and isinstance(right, dict):
+    # Behind a link, OrientDB compares the first field of a document.
+    has_field = any(
+        isinstance(side, Document) and other in side.values() for side, other in permutations((left, right))
+    )
+    if has_field or (isinstance(left, Document) and isinstance(right, dict)):
         yield DOCUMENTS
     if left_type is ValueType.LIST and right_type is ValueType.SET and len(right) > 1:
         yield ORDER_OF_SETS
