@@ -59,7 +59,7 @@ SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
 MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
 NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
-BAGS = "CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
+BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
@@ -152,7 +152,7 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
     first = operands[0]
     follows_edges = isinstance(first, FunctionCall | MethodCall) and first.name.lower() in GRAPH_FUNCTIONS
     if follows_edges and (
-        operator in ("CONTAINSALL", "CONTAINSANY")
+        operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY")
         or (operator == "CONTAINS" and isinstance(operands[1], Subquery | ListLiteral))
     ):
         yield BAGS
