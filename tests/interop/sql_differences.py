@@ -223,7 +223,11 @@ def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
 
 
 def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
-    if operator in ("IN", "NOT IN", "CONTAINSANY") and not is_collection(right) and right is not None:
+    if (
+        operator in ("IN", "NOT IN", "CONTAINSANY")
+        and not is_collection(right)
+        and (right is not None or operator == "CONTAINSANY")
+    ):
         yield SINGLE_VALUES
     if (
         operator.startswith("CONTAINS")
