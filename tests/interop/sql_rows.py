@@ -100,6 +100,9 @@ def _typed(value: Any) -> list[Any]:
 
 def _engine_value(typed: dict[str, Any]) -> list[Any]:
     kind, value = typed["type"], typed["value"]
+    if kind == "LINK" and isinstance(value, dict):
+        # A whole record from a subquery. Quiesce gives its id; see docs/sql.md.
+        return [kind, value["rid"]]
     if kind in ("NULL", "BOOLEAN", "DATETIME", "BINARY", "STRING", "LINK"):
         return [kind, value]
     if kind == "LINKBAG":
