@@ -25,7 +25,7 @@ from quiesce.errors import QuiesceError
 from quiesce.text import format_duration
 
 ROOT = Path(__file__).resolve().parent.parent
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
+WORLD = ROOT / "examples" / "world-3.2.49.json.gz"
 SETTLE_S = 6.0
 ANSWER_S = 0.25
 COLUMNS = 60

@@ -12,6 +12,8 @@ ROOT = Path(__file__).resolve().parent.parent
 EXAMPLES = ROOT / "examples"
 # The large export, with 79,508 records, is not among them.
 SMALL_EXPORTS = sorted(path for path in EXAMPLES.glob("*.json*") if not path.name.startswith("world-"))
+# The records of the example `world`, but its vertices do not list their edges. So a class can be imported alone.
+WORLD = ROOT / "tests" / "exports" / "world-without-bags.json.gz"
 
 
 def skip_for_missing_tool(reason: str) -> NoReturn:

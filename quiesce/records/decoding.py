@@ -213,8 +213,10 @@ def _decode_datetime(text: bytes) -> datetime | Instant:
 
 def _decode_date(text: bytes) -> date | Instant:
     millis = _decode_millis(text)
+    if millis % 86_400_000:
+        # The midnight of another time zone. As a `date`, it would be written back as another instant.
+        return _decode_datetime(b"%d" % millis)
     try:
-        # Round down: -1 ms is the day before.
         return EPOCH.date() + timedelta(days=millis // 86_400_000)
     except OverflowError:
         return Instant(millis)

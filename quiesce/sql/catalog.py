@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import copy
+import json
 from collections import Counter
 from collections.abc import Mapping
+from datetime import tzinfo
 from functools import cached_property
 
 from quiesce.errors import UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce.sql.times import TIME_ZONE_SECTION, load_time_zone
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
@@ -23,12 +26,22 @@ class Catalog:
         # The records that an open transaction has created, less those that it has deleted, by record cluster.
         self._count_changes: Counter[int] = Counter()
         self._subclass_cache: dict[str, frozenset[str]] = {}
-        self._ignores_case_cache: dict[tuple[str, str], bool] = {}
+        self._property_cache: dict[str, dict[str, PropertyDefinition]] = {}
 
     @property
     def name(self) -> str:
         """The database's name."""
         return self.database.name
+
+    @property
+    def time_zone_name(self) -> str:
+        """The name of the time zone in which SQL reads and shows times."""
+        return str(json.loads(self.database.preserved.get(TIME_ZONE_SECTION, b'"UTC"')))
+
+    @cached_property
+    def time_zone(self) -> tzinfo:
+        """The time zone in which SQL reads and shows times. Raises InvalidRequest if this machine does not know it."""
+        return load_time_zone(self.time_zone_name)
 
     @cached_property
     def _classes(self) -> dict[str, ClassDefinition]:
@@ -103,23 +116,28 @@ class Catalog:
             cluster_id for name in self.get_subclass_names(class_name) for cluster_id in self._classes[name].cluster_ids
         )
 
+    def _index_properties(self, class_name: str) -> dict[str, PropertyDefinition]:
+        properties = self._property_cache.get(class_name)
+        if properties is None:
+            properties = self._property_cache[class_name] = {
+                declared.name: declared
+                for definition in reversed(self.list_class_and_superclasses(class_name))
+                for declared in definition.properties
+            }
+        return properties
+
+    def list_properties(self, class_name: str) -> list[PropertyDefinition]:
+        """Return the properties of a class and its super-classes. The nearest class that declares a name counts."""
+        return list(self._index_properties(class_name).values())
+
     def find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
         """Return a property of a class or of the nearest super-class that declares it."""
-        for definition in self.list_class_and_superclasses(class_name):
-            for declared in definition.properties:
-                if declared.name == name:
-                    return declared
-        return None
+        return self._index_properties(class_name).get(name)
 
     def ignores_case(self, class_name: str | None, field: str) -> bool:
         """Return whether comparisons of a property ignore case (collate `ci`)."""
-        if class_name is None:
-            return False
-        cached = self._ignores_case_cache.get((class_name, field))
-        if cached is None:
-            declared = self.find_property(class_name, field)
-            cached = self._ignores_case_cache[class_name, field] = declared is not None and declared.collate == "ci"
-        return cached
+        declared = self.find_property(class_name or "", field)
+        return declared is not None and declared.collate == "ci"
 
     def find_cluster(self, name: str) -> RecordCluster | None:
         """Return a record cluster by its name or number, or None."""

@@ -345,7 +345,10 @@ class WriteExecutor:
             StaleVersion: with `must_match`, a record no longer matches.
         """
         matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
-        records = list(map(RecordRow.from_record, fetch_records(reader.view.get, list(matched_versions))))
+        records = [
+            RecordRow.from_record(record, reader.view.catalog.time_zone)
+            for record in fetch_records(reader.view.get, list(matched_versions))
+        ]
         changed = [record for record in records if record.version != matched_versions[record.rid]]
         matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
         rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}

@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
 from quiesce.records.encoding import EPOCH, MILLISECOND
+from quiesce.sql.times import attach_time_zone
 from quiesce.unicode import to_lower_case
 
 
@@ -238,7 +239,7 @@ def _parse_time(text: str, target: ValueType, zone: tzinfo) -> Any:
     year, month, day_of_month, hour, minute, second = (int(part or 0) for part in (*day.groups(), *clock))
     try:
         text_zone = datetime.fromisoformat(f"2000-01-01T00:00{offset}").tzinfo or zone
-        time = datetime(year, month, day_of_month, hour, minute, second, tzinfo=text_zone)
+        time = attach_time_zone(datetime(year, month, day_of_month, hour, minute, second, tzinfo=UTC), text_zone)
     except ValueError:
         raise InvalidTimeText(text) from None
     return _convert_milliseconds(to_milliseconds(time) + int(fraction.ljust(3, "0")[:3]), target, zone)

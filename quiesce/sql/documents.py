@@ -1,4 +1,4 @@
-"""Applies INSERT and UPDATE to documents: changes fields, and converts values to the types of the schema."""
+"""Applies the clauses of INSERT and UPDATE to documents. A form that would have no effect here is refused."""
 
 from __future__ import annotations
 
@@ -6,39 +6,66 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
-from quiesce.records import (
-    RID,
-    Document,
-    EmbeddedSet,
-    LinkBag,
-    LinkList,
-    LinkMap,
-    LinkSet,
-)
+from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.records import RID, Document, LinkBag
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import SCALAR_TYPES, ValueType, convert, is_collection, to_rid, to_text
-from quiesce.sql.evaluation import EvaluationContext, compile_expression
+from quiesce.sql.conversion import (
+    INTEGER_TYPES,
+    SCALAR_TYPES,
+    ValueType,
+    get_type,
+    is_collection,
+    to_hashable,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile_expression, item_matches
+from quiesce.sql.formatting import format_expression
 from quiesce.sql.graph import find_edge_fields
-from quiesce.sql.operators import apply_arithmetic
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.properties import PropertyConverter, build_empty_collection, find_declared_property
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
+    CONDITIONS,
+    Arithmetic,
     Assignment,
     Expression,
     Field,
     Increment,
+    Literal,
     MemberAccess,
     MergeContent,
     RemoveFields,
     ReplaceContent,
-    Select,
     SetFields,
+    Subquery,
     Subscript,
     UpdateAction,
 )
-from quiesce.sql.values import are_equal
+from quiesce.sql.values import is_multi_value
 from quiesce.v1.database_pb2 import PropertyDefinition
+
+# An assignment after the end of a list fills the gap with at most this many nulls.
+MAX_LIST_GAP = 1_000
+# CONTENT and MERGE ignore these keys, so that they accept a record as it was read.
+_RECORD_ATTRIBUTES = ("@class", "@rid", "@version", "@type")
+
+
+def build_new_document(
+    class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: EvaluationContext
+) -> Document:
+    """Return a new document of a class, with the default values of its properties.
+
+    Raises:
+        UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
+        StatementNotSupported: a default that is needed cannot be computed.
+    """
+    with PropertyConverter(context).build_document(class_name) as document:
+        editor = _DocumentEditor(document, ComputedRow(document), context)
+        if content is not None:
+            document.update(editor.evaluate_content(content))
+        for assignment in assignments:
+            editor.assign(assignment)
+    return document
 
 
 def build_updated_document(
@@ -48,263 +75,229 @@ def build_updated_document(
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
+        StatementNotSupported: a path leads into another record.
     """
     document = copy.deepcopy(record.document)
-    current_row = RecordRow(record.rid, record.version, document, record.kind)
+    editor = _DocumentEditor(document, RecordRow(record.rid, record.version, document, record.kind), context)
     for change in changes:
         match change:
-            case SetFields(assignments) | Increment(assignments):
-                is_increment = isinstance(change, Increment)
+            case SetFields(assignments):
                 for assignment in assignments:
-                    apply_assignment(document, assignment, current_row, context, is_increment=is_increment)
+                    editor.assign(assignment)
+            case Increment(assignments):
+                for assignment in assignments:
+                    editor.assign(Assignment(assignment.path, assignment.value, "+="))
             case RemoveFields(removals):
                 for path, value in removals:
-                    _remove_field_or_item(
-                        document,
-                        path,
-                        None if value is None else compile_expression(value, context)(current_row),
-                        value,
-                        context,
-                        current_row,
-                    )
+                    editor.remove(path, value)
             case MergeContent(content):
-                _merge_content(document, content, context, current_row)
+                document.update(editor.evaluate_content(content))
             case ReplaceContent(content):
-                replacement = Document() if document.class_name is None else Document({"@class": document.class_name})
-                _merge_content(replacement, content, context, current_row)
-                preserved_fields = _select_preserved_fields(document, replacement, context.catalog)
-                document.clear()
-                document.update({**replacement, **preserved_fields})
+                fields = editor.evaluate_content(content)
+                fields |= _select_preserved_fields(document, fields, context.catalog)
+                for name in document.keys() - {"@class"}:
+                    del document[name]
+                document.update(fields)
     return document
 
 
-def _select_preserved_fields(document: Document, replacement: Document, catalog: Catalog) -> dict[str, Any]:
+def _select_preserved_fields(document: Document, content: Mapping[str, Any], catalog: Catalog) -> dict[str, Any]:
     """Return the fields that UPDATE ... CONTENT keeps, as in OrientDB.
 
-    These are the edges of a vertex, both vertices of an edge, and properties with a default value that the new content
-    does not mention.
+    These are the edges of a vertex, both vertices of an edge, the fields of ORestricted, and properties with a default
+    value that the new content does not mention.
     """
-    if document.class_name is None:
-        return {}
-    lineage = catalog.list_class_and_superclasses(document.class_name)
+    class_name = document.class_name or ""
     names = [
         declared.name
-        for definition in lineage
-        for declared in definition.properties
-        if declared.HasField("default_value")
+        for declared in catalog.list_properties(class_name)
+        if declared.HasField("default_value") and declared.name not in content
     ]
-    preserved_names = [name for name in names if name not in replacement]
-    if catalog.is_subclass(document.class_name, "E"):
-        preserved_names += ["out", "in"]
+    if catalog.is_subclass(class_name, "ORestricted"):
+        names += [declared.name for declared in catalog.list_properties("ORestricted")]
+    if catalog.is_subclass(class_name, "E"):
+        names += ["out", "in"]
     for direction in ("out", "in"):
-        # An empty list holds no edges. It may be an ordinary field.
-        preserved_names += [name for name in find_edge_fields(document, direction, (), catalog) if document[name]]
-    return {name: document[name] for name in preserved_names if name in document}
+        # An empty list may be an ordinary field.
+        edge_fields = find_edge_fields(document, direction, (), catalog)
+        names += [name for name in edge_fields if document[name] or isinstance(document[name], LinkBag)]
+    return {name: document[name] for name in names if name in document}
 
 
-def apply_assignment(
-    document: Document, assignment: Assignment, row: Row, context: EvaluationContext, *, is_increment: bool = False
-) -> None:
-    """Apply one assignment."""
-    value = to_storable_value(compile_expression(assignment.value, context)(row))
-    operator = "+" if is_increment or assignment.operator == "+=" else "-" if assignment.operator == "-=" else ""
-    if operator:
-        value = apply_arithmetic(operator, compile_expression(assignment.path, context)(row), value)
-    path = assignment.path
-    if isinstance(path, Field):
-        document[path.name] = convert_to_property_type(value, document.class_name, path.name, context.catalog)
-        return
-    if not isinstance(path, MemberAccess | Subscript):
-        raise UnfitValue(detail=f"`{path}` cannot be assigned to")
-    container = _resolve_path(document, path.base, context, row)
-    if isinstance(path, MemberAccess):
-        _set_item(container, path.name, value)
-    else:
-        _set_item(container, compile_expression(path.key, context)(row), value)
+class _DocumentEditor:
+    """Changes a document in place. Expressions read it through `row`."""
 
+    def __init__(self, document: Document, row: Row, context: EvaluationContext) -> None:
+        self._document = document
+        self._row = row
+        self._context = context
+        self._converter = PropertyConverter(context)
 
-def _resolve_path(document: Document, path: Expression, context: EvaluationContext, row: Row) -> Any:
-    match path:
-        case Field(name):
-            return document.get(name)
-        case MemberAccess(base, name):
-            container = _resolve_path(document, base, context, row)
-            return container.get(name) if isinstance(container, Mapping) else None
-        case Subscript(base, key):
-            container, subscript = _resolve_path(document, base, context, row), compile_expression(key, context)(row)
-            if isinstance(container, Mapping):
-                return container.get(to_text(subscript))
-            return container[subscript] if isinstance(container, list) and 0 <= subscript < len(container) else None
-    raise UnfitValue(detail=f"`{path}` cannot be assigned to")
+    def _evaluate(self, expression: Expression) -> Any:
+        return compile_expression(expression, self._context)(self._row)
 
+    def evaluate_content(self, content: Expression) -> dict[str, Any]:
+        """Return the fields of CONTENT or MERGE, with the types of their properties."""
+        fields = self._evaluate(content)
+        if not isinstance(fields, Mapping):
+            raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
+        return {
+            name: self._converter.convert_field(self._document, name, value)
+            for name, value in fields.items()
+            if name not in _RECORD_ATTRIBUTES
+        }
 
-def _set_item(container: Any, key: Any, value: Any) -> None:
-    if isinstance(container, dict):
-        container[to_text(key)] = value
-    elif isinstance(container, list) and isinstance(key, int) and 0 <= key <= len(container):
-        container[key : key + 1] = [value]
-    elif isinstance(container, RID):
-        raise StatementNotSupported(
-            what="SET on what a link leads to", instead=f": it is in another record, {container}"
-        )
-    else:
-        raise UnfitValue(detail=f"there is no place `{to_text(key)}` to assign to in `{to_text(container)}`")
+    # --- paths
 
+    def _split_path(self, path: Expression) -> tuple[Expression | None, Any]:
+        """Return the path of the container, which is None for the document itself, and the name or the position."""
+        match path:
+            case Field(name):
+                return None, name
+            case MemberAccess(base, name):
+                return base, name
+            case Subscript(base, Arithmetic("-", Literal(), _)):
+                raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
+            case Subscript(base, key) if not isinstance(key, CONDITIONS):
+                return base, self._evaluate(key)
+        raise StatementNotSupported(what=f"A change of `{format_expression(path)[:100]}`", instead="")
 
-def _remove_field_or_item(
-    document: Document,
-    path: Expression,
-    value: Any,
-    value_expression: Expression | None,
-    context: EvaluationContext,
-    row: Row,
-) -> None:
-    if value_expression is not None:
-        container = _resolve_path(document, path, context, row)
-        if isinstance(container, set):
-            container -= {item for item in container if are_equal(item, value)}
-        elif isinstance(container, list):
-            container[:] = [item for item in container if not are_equal(item, value)]
-        elif isinstance(container, dict):
-            container.pop(to_text(value), None)
-        return
-    if isinstance(path, Field):
-        document.pop(path.name, None)
-        return
-    if isinstance(path, MemberAccess | Subscript):
-        container = _resolve_path(document, path.base, context, row)
-        key = path.name if isinstance(path, MemberAccess) else compile_expression(path.key, context)(row)
+    def _resolve_path(self, path: Expression | None) -> tuple[Any, PropertyDefinition | None]:
+        """Return the stored value that a path names, or None if there is none, and its property."""
+        if path is None:
+            return self._document, None
+        base, key = self._split_path(path)
+        container, _ = self._resolve_path(base)
         if isinstance(container, dict):
-            container.pop(to_text(key), None)
-        elif isinstance(container, list) and isinstance(key, int) and 0 <= key < len(container):
-            del container[key]
+            return container.get(to_text(key)), find_declared_property(container, to_text(key), self._context.catalog)
+        if container is None:
+            return None, None
+        if not _is_list_position(container, key):
+            raise _build_path_error(path, container)
+        return container[key] if key < len(container) else None, None
 
+    # --- SET
 
-def _merge_content(document: Document, content: Expression, context: EvaluationContext, row: Row) -> None:
-    fields = compile_expression(content, context)(row)
-    if not isinstance(fields, Mapping):
-        raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
-    for name, value in fields.items():
-        if name != "@class":
-            document[name] = convert_to_property_type(
-                to_storable_value(value), document.class_name, name, context.catalog
+    def assign(self, assignment: Assignment) -> None:
+        """Apply one assignment."""
+        path = assignment.path
+        base, key = self._split_path(path)
+        if assignment.operator == "=":
+            value = self._evaluate(assignment.value)
+        else:
+            if is_multi_value(self._evaluate(path)):
+                # OrientDB would join the two as texts.
+                raise UnfitValue(
+                    detail=f"`{format_expression(path)[:100]}` is a collection: add items with `||`, and remove them "
+                    "with REMOVE"
+                )
+            value = self._evaluate(Arithmetic(assignment.operator[0], path, assignment.value))
+        container, declared = self._resolve_path(base)
+        if container is None and isinstance(base, Field):
+            # As in OrientDB: the property says which collection to create. Without one, `name[key]` creates a map.
+            container = build_empty_collection(declared) if declared else {} if isinstance(path, Subscript) else None
+            self._document[base.name] = container
+        if isinstance(container, dict) and isinstance(key, str | int):
+            name = to_text(key)
+            if name == "@class":
+                raise StatementNotSupported(what="A change of @class", instead="")
+            if isinstance(container, Document):
+                if isinstance(assignment.value, Subquery) and assignment.operator == "=":
+                    value = _unwrap_subquery(value, find_declared_property(container, name, self._context.catalog))
+                container[name] = self._converter.convert_field(container, name, value)
+            else:
+                container[name] = self._converter.convert_item(declared, value)
+        elif _is_list_position(container, key) and key <= len(container) + MAX_LIST_GAP:
+            container.extend([None] * (key + 1 - len(container)))
+            container[key] = self._converter.convert_item(declared, value)
+        else:
+            raise _build_path_error(path, container)
+
+    # --- REMOVE
+
+    def remove(self, path: Expression, value: Expression | None) -> None:
+        """Apply `REMOVE path` or `REMOVE path = value`. What does not exist is not an error."""
+        if value is not None:
+            self._remove_value(path, self._evaluate(value))
+        elif isinstance(path, Subscript) and isinstance(path.key, CONDITIONS):
+            predicate = compile_condition(path.key, self._context)
+            container, _ = self._resolve_path(path.base)
+            if is_collection(container):
+                self._context.links.get_all(item for item in container if isinstance(item, RID))
+                _remove_items(container, lambda item: item_matches(item, predicate, self._context))
+            elif container is not None:
+                raise _build_path_error(path, container)
+        else:
+            self._remove_key(path)
+
+    def _remove_key(self, path: Expression) -> None:
+        base, key = self._split_path(path)
+        container, _ = self._resolve_path(base)
+        if key == "@class":
+            raise StatementNotSupported(what="A change of @class", instead="")
+        if isinstance(container, dict) and isinstance(key, str):
+            container.pop(key, None)
+        elif _is_list_position(container, key):
+            del container[key : key + 1]
+        elif is_collection(container) and isinstance(path, Subscript) and isinstance(key, str | RID):
+            _remove_first_item(container, key)
+        elif container is not None:
+            raise _build_path_error(path, container)
+
+    def _remove_value(self, path: Expression, value: Any) -> None:
+        container, _ = self._resolve_path(path)
+        # A row of a subquery stands for itself, and for its only column.
+        values = [*value, *map(unwrap_column, value)] if is_collection(value) else [value]
+        if get_type(container) is ValueType.MAP:
+            for key in values:
+                if isinstance(key, str):
+                    container.pop(key, None)
+        elif is_collection(container) and is_collection(value):
+            keys = set(map(to_hashable, values))
+            _remove_items(container, lambda item: to_hashable(item) in keys)
+        elif is_collection(container):
+            _remove_first_item(container, value)
+        elif container is not None:
+            raise UnfitValue(
+                detail=f"REMOVE with a value needs a list, a set or a map, but `{format_expression(path)[:100]}` is a "
+                f"{get_type(container)}"
             )
 
 
-def build_new_document(
-    class_name: str | None, assignments: tuple[Assignment, ...], content: Expression | None, context: EvaluationContext
-) -> Document:
-    """Return a new document of a class, with the default values of its properties.
-
-    Raises:
-        UnfitValue: a value cannot be converted to the type of its property.
-    """
-    document = Document() if class_name is None else Document({"@class": class_name})
-    if content is not None:
-        _merge_content(document, content, context, ComputedRow({}))
-    for assignment in assignments:
-        apply_assignment(document, assignment, ComputedRow(document), context)
-    for definition in () if class_name is None else context.catalog.list_class_and_superclasses(class_name):
-        for declared in definition.properties:
-            if declared.HasField("default_value") and declared.name not in document:
-                value = _evaluate_default_value(declared.default_value, context)
-                document[declared.name] = convert_to_property_type(value, class_name, declared.name, context.catalog)
-    return document
+def _is_list_position(container: Any, key: Any) -> bool:
+    return get_type(container) is ValueType.LIST and get_type(key) in INTEGER_TYPES and key >= 0
 
 
-def _evaluate_default_value(text: str, context: EvaluationContext) -> Any:
-    """Return the default value of a property: the result if the text is an expression, otherwise the text itself."""
-    try:
-        statement = parse_statement(f"SELECT {text}")
-    except InvalidStatement:
-        return text
-    if not isinstance(statement, Select) or len(statement.projections) != 1 or statement.target is not None:
-        return text
-    expression = statement.projections[0].expression
-    return text if isinstance(expression, Field) else compile_expression(expression, context)(ComputedRow({}))
+def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> Any:
+    """Return the value of a subquery for a property of one value: its only row, or null."""
+    if declared is None or declared.type.upper() not in (*SCALAR_TYPES, "EMBEDDED"):
+        return rows
+    if len(rows) > 1:
+        raise UnfitValue(detail=f"property {declared.name} takes one value, but the subquery has {len(rows)} rows")
+    row = next(iter(rows), None)
+    column = unwrap_column(row)
+    return row if declared.type.upper() == "EMBEDDED" and not isinstance(column, dict | None) else column
 
 
-def to_storable_value(value: Any) -> Any:
-    """Convert a computed value to a value that a field can store."""
-    if isinstance(value, RecordRow):
-        return value.rid
-    if isinstance(value, ComputedRow):
-        return dict(value.columns)
-    if isinstance(value, dict):
-        return type(value)((key, to_storable_value(item)) for key, item in value.items())
-    if type(value) is list:
-        return [to_storable_value(item) for item in value]
-    return value
+def _remove_items(collection: Any, is_removed: Callable[[Any], bool]) -> None:
+    remaining_items = [item for item in collection if not is_removed(item)]
+    collection.clear()
+    (collection.update if isinstance(collection, set) else collection.extend)(remaining_items)
 
 
-# --- types
+def _remove_first_item(collection: Any, value: Any) -> None:
+    key = to_hashable(value)
+    for position, item in enumerate(collection):
+        if to_hashable(item) == key:
+            if isinstance(collection, set):
+                collection.remove(item)
+            else:
+                del collection[position]
+            return
 
 
-def convert_to_property_type(value: Any, class_name: str | None, name: str, catalog: Catalog) -> Any:
-    """Convert a value to the type of its property. Without a declared property, return it unchanged.
-
-    Raises:
-        UnfitValue: the value cannot be converted.
-    """
-    declared = None if class_name is None or value is None else catalog.find_property(class_name, name)
-    if declared is None:
-        return value
-    try:
-        return _convert_to_declared_type(value, declared)
-    except (ValueError, ArithmeticError, TypeError):
-        raise UnfitValue(
-            detail=f"`{to_text(value)[:100]}` cannot be converted to {declared.type}, "
-            f"the type of property {class_name}.{name}"
-        ) from None
-
-
-def _convert_to_declared_type(value: Any, declared: PropertyDefinition) -> Any:
-    type_name = declared.type.upper()
-    if type_name in _COLLECTION_CONVERTERS:
-        items = list(value) if is_collection(value) else [value]
-        if declared.linked_type and type_name.startswith("EMBEDDED"):
-            items = [_convert_scalar(item, declared.linked_type.upper(), "") for item in items]
-        return _COLLECTION_CONVERTERS[type_name](items)
-    if type_name in ("EMBEDDEDMAP", "LINKMAP"):
-        if not isinstance(value, Mapping):
-            raise TypeError
-        return (
-            LinkMap((key, _require_rid(item)) for key, item in value.items()) if type_name == "LINKMAP" else dict(value)
-        )
-    return _convert_scalar(value, type_name, declared.linked_class)
-
-
-def _convert_scalar(value: Any, type_name: str, linked_class: str) -> Any:
-    if value is None:
-        return None
-    if type_name == "EMBEDDED":
-        if not isinstance(value, Mapping):
-            raise TypeError
-        class_name = {"@class": linked_class} if linked_class and "@class" not in value else {}
-        return Document({**class_name, **value})
-    return convert(value, ValueType(type_name)) if type_name in SCALAR_TYPES else value
-
-
-def _require_rid(value: Any) -> RID:
-    rid = to_rid(value)
-    if rid is None:
-        raise ValueError(value)
-    return rid
-
-
-def _to_embedded_set(items: list[Any]) -> Any:
-    try:
-        unique = set(items)
-    except TypeError:
-        return EmbeddedSet(items)
-    # In Python, 1 and True are equal. In a record they are two values.
-    return unique if len({(type(item), item) for item in items}) == len(unique) else EmbeddedSet(items)
-
-
-_COLLECTION_CONVERTERS: dict[str, Callable[[list[Any]], Any]] = {
-    "EMBEDDEDLIST": list,
-    "EMBEDDEDSET": _to_embedded_set,
-    "LINKLIST": lambda items: LinkList(map(_require_rid, items)),
-    "LINKSET": lambda items: LinkSet(map(_require_rid, items)),
-    "LINKBAG": lambda items: LinkBag(map(_require_rid, items)),
-}
+def _build_path_error(path: Expression, container: Any) -> StatementNotSupported | UnfitValue:
+    text = format_expression(path)[:100]
+    if isinstance(container, RID):
+        return StatementNotSupported(what=f"A change of `{text}`", instead=f": it is in another record, {container}")
+    return UnfitValue(detail=f"`{text}` cannot be changed, because `{to_text(container)[:100]}` has no such part")

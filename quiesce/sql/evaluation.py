@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, list_items, to_text, unwrap_column
+from quiesce.sql.conversion import (
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    list_items,
+    to_text,
+    unwrap_column,
+)
 from quiesce.sql.functions import FUNCTIONS, METHODS
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.link_cache import LinkCache
@@ -49,6 +59,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
+from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[Row], Any]
@@ -63,6 +74,8 @@ class EvaluationContext:
     links: LinkCache
     catalog: Catalog
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
+    # The time of the statement, in milliseconds since 1970.
+    now_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
 
 
 def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
@@ -73,7 +86,8 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     """
     match expression:
         case Literal(value):
-            return lambda _: value
+            constant = localize_times(value, context.catalog.time_zone)
+            return lambda _: constant
         case ListLiteral(items):
             evaluators = [compile_expression(item, context) for item in items]
             return lambda row: [evaluate(row) for evaluate in evaluators]
@@ -134,11 +148,9 @@ def _compile_single_value(expression: Expression, context: EvaluationContext) ->
 
 
 def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
-    evaluators = [
-        (key, compile_expression(value, context)) for key, value in entries if key not in ("@type", "@version", "@rid")
-    ]
-    names = {key for key, _ in entries}
-    map_type = Document if names & {"@type", "@class"} else dict
+    map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
+    ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
+    evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
     return lambda row: map_type((key, evaluate(row)) for key, evaluate in evaluators)
 
 
@@ -230,6 +242,8 @@ def _compile_call(
     if len(evaluators) not in function.arity:
         raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(evaluators)} arguments")
     call, inputs = function.call, [*base, *evaluators]
+    if function.takes_now:
+        call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
     return lambda row: call(*[evaluate(row) for evaluate in inputs])
 
 

@@ -5,8 +5,10 @@ Graph functions are in graph.py.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
@@ -29,6 +31,7 @@ from quiesce.sql.conversion import (
 from quiesce.sql.operators import apply_arithmetic, compute_average
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
+from quiesce.sql.times import format_time_pattern, load_time_zone, localize_times, parse_time_pattern
 from quiesce.sql.values import ORDER_KEYS, compare_values, get_wider_type, is_multi_value, list_values
 from quiesce.unicode import to_lower_case, to_upper_case
 
@@ -39,6 +42,8 @@ class BuiltinFunction:
 
     call: Callable[..., Any]
     arity: range
+    # The first argument of `call` is the time of the statement, in the time zone of the database.
+    takes_now: bool = False
 
 
 def _get_size(value: Any) -> int:
@@ -91,12 +96,12 @@ def _cast_to_boolean(value: Any) -> Any:
     return _cast(value, ValueType.BOOLEAN) if is_number(value) else value
 
 
-def _cast_to_datetime(value: Any) -> Any:
+def _cast_to_datetime(now: datetime, value: Any) -> Any:
     # As in OrientDB: a value that is not a time gives null.
     if is_collection(value) or (isinstance(value, str) and value.isdigit()):
         return None
     try:
-        return convert(value, ValueType.DATETIME)
+        return convert(value, ValueType.DATETIME, now.tzinfo or UTC)
     except InvalidTimeText:
         return _cast(value, ValueType.DATETIME)
     except ValueError:
@@ -142,7 +147,7 @@ METHODS: dict[str, BuiltinFunction] = {
     "asfloat": _make_cast_method(ValueType.FLOAT),
     "asdecimal": _make_cast_method(ValueType.DECIMAL),
     "asboolean": BuiltinFunction(_cast_to_boolean, range(1)),
-    "asdatetime": BuiltinFunction(_cast_to_datetime, range(1)),
+    "asdatetime": BuiltinFunction(_cast_to_datetime, range(1), takes_now=True),
     "aslist": BuiltinFunction(lambda value: convert([] if value is None else value, ValueType.LIST), range(1)),
     "asset": BuiltinFunction(lambda value: convert([] if value is None else value, ValueType.SET), range(1)),
     "keys": BuiltinFunction(_list_keys, range(1)),
@@ -172,7 +177,31 @@ def _compute_absolute_value(value: Any) -> Any:
     return type(value)(abs(value)) if isinstance(value, float) else _cast(abs(value), get_type(value))
 
 
+def _format_now(now: datetime, *pattern_and_zone: Any) -> Any:
+    if not pattern_and_zone:
+        return now
+    pattern, *zone_names = map(to_text, pattern_and_zone)
+    return format_time_pattern(now.astimezone(load_time_zone(zone_names[0])) if zone_names else now, pattern)
+
+
+def _build_time(now: datetime, *arguments: Any) -> Any:
+    if not arguments:
+        return now
+    zone = now.tzinfo or UTC
+    value, *pattern_and_zone = arguments
+    if isinstance(value, str) and pattern_and_zone:
+        pattern, *zone_names = map(to_text, pattern_and_zone)
+        value = parse_time_pattern(value, pattern, load_time_zone(zone_names[0]) if zone_names else zone)
+    try:
+        return localize_times(convert(value, ValueType.DATETIME, zone), zone)
+    except ValueError:
+        raise UnfitValue(detail=f"date() of `{to_text(value)[:100]}`, which is not a time") from None
+
+
 FUNCTIONS: dict[str, BuiltinFunction] = {
+    "sysdate": BuiltinFunction(_format_now, range(3), takes_now=True),
+    "date": BuiltinFunction(_build_time, range(4), takes_now=True),
+    "uuid": BuiltinFunction(lambda: str(uuid.uuid4()), range(1)),
     "coalesce": BuiltinFunction(_coalesce, range(1, 100)),
     "ifnull": BuiltinFunction(
         lambda value, if_null, *otherwise: if_null if value is None else (*otherwise, value)[0], range(2, 4)

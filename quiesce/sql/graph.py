@@ -158,7 +158,10 @@ class GraphChange:
         missing = [rid for rid in unique_rids if rid not in self._read_set]
         self._read_set.update(dict.fromkeys(missing))
         self._read_set.update(
-            {record.rid: RecordRow.from_record(record) for record in fetch_records(self._fetch, missing)}
+            {
+                record.rid: RecordRow.from_record(record, self._catalog.time_zone)
+                for record in fetch_records(self._fetch, missing)
+            }
         )
         return [record for rid in unique_rids if (record := self._read_set[rid]) is not None]
 

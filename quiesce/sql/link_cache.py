@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import UTC, tzinfo
 from typing import TypeVar
 
 from quiesce.errors import AnswerTooLarge, StatementTooLarge
@@ -26,8 +27,9 @@ class LinkCacheMiss(Exception):
 class LinkCache:
     """A cache of linked records."""
 
-    def __init__(self, fetch: Fetch, *, cache_bytes: int = CACHE_BYTES) -> None:
+    def __init__(self, fetch: Fetch, zone: tzinfo = UTC, *, cache_bytes: int = CACHE_BYTES) -> None:
         self._fetch = fetch
+        self._zone = zone
         self._cache_bytes = cache_bytes
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}
@@ -116,7 +118,7 @@ class LinkCache:
         records = list(fetch_records(self._fetch, rids))
         self._records.update(dict.fromkeys(rids))
         for record in records:
-            self._records[record.rid] = RecordRow.from_record(record)
+            self._records[record.rid] = RecordRow.from_record(record, self._zone)
             self._size_bytes += len(record.body)
 
 

@@ -33,6 +33,7 @@ from quiesce.sql.values import (
     are_equal,
     are_same,
     compare_values,
+    get_time_zone,
     get_wider_type,
     is_multi_value,
     list_values,
@@ -86,8 +87,9 @@ def _apply_to_times(operator: str, left: Any, right: Any) -> Any:
     """Return the sum or the difference as a time. A number counts milliseconds."""
     if all(is_number(operand) or get_type(operand) in TIME_TYPES for operand in (left, right)):
         with suppress(ValueError):
-            left_ms, right_ms = (int(convert(operand, ValueType.LONG)) for operand in (left, right))
-            return convert(_apply_to_integers(operator, left_ms, right_ms), ValueType.DATETIME)
+            zone = get_time_zone(left, right)
+            left_ms, right_ms = (int(convert(operand, ValueType.LONG, zone)) for operand in (left, right))
+            return convert(_apply_to_integers(operator, left_ms, right_ms), ValueType.DATETIME, zone)
     raise UnfitValue(detail=f"{to_text(left)[:100]} {operator} {to_text(right)[:100]} is not a time")
 
 

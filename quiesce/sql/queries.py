@@ -47,6 +47,7 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
     walk_expression,
 )
+from quiesce.sql.times import localize_times
 from quiesce.sql.values import make_sort_key
 from quiesce.unicode import to_lower_case
 
@@ -191,7 +192,7 @@ class QueryExecutor:
         self._view = view
         self._catalog = view.catalog
         self._limits = limits or MemoryLimits()
-        self.links = LinkCache(view.get)
+        self.links = LinkCache(view.get, view.catalog.time_zone)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
@@ -262,11 +263,20 @@ class QueryExecutor:
                 else:
                     # In the order of a scan, so that LIMIT and the order of equal rows do not depend on the index.
                     records.sort(key=_get_scan_position)
-                    yield [RecordRow.from_record(record) for record in records if record.rid.cluster in clusters]
+                    yield [
+                        RecordRow.from_record(record, self._catalog.time_zone)
+                        for record in records
+                        if record.rid.cluster in clusters
+                    ]
             case ReadIndex(name):
                 fields = self._catalog.get_index(name).fields
                 for entries in self._view.scan_index(name):
-                    yield [ComputedRow({"key": decode_index_key(fields, key), "rid": rid}) for key, rid in entries]
+                    yield [
+                        ComputedRow(
+                            {"key": localize_times(decode_index_key(fields, key), self._catalog.time_zone), "rid": rid}
+                        )
+                        for key, rid in entries
+                    ]
             case SubqueryRows(subquery_plan):
                 yield from split_into_batches(self.execute_plan(subquery_plan))
             case FollowLinks(start, target):
@@ -320,7 +330,7 @@ class QueryExecutor:
     def _decode_batches(self, batches: Iterator[list[Record]]) -> Batches:
         try:
             for records in batches:
-                yield [RecordRow.from_record(record) for record in records]
+                yield [RecordRow.from_record(record, self._catalog.time_zone) for record in records]
         finally:
             # An open scan keeps a view of the node's store open.
             close = getattr(batches, "close", None)
@@ -331,7 +341,11 @@ class QueryExecutor:
         for start in range(0, len(ids), _GET_BATCH_SIZE):
             batch_ids = ids[start : start + _GET_BATCH_SIZE]
             records_by_id = {record.rid: record for record in self._view.get(batch_ids)}
-            yield [RecordRow.from_record(records_by_id[rid]) for rid in batch_ids if rid in records_by_id]
+            yield [
+                RecordRow.from_record(records_by_id[rid], self._catalog.time_zone)
+                for rid in batch_ids
+                if rid in records_by_id
+            ]
 
     # --- results
 

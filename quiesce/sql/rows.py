@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from datetime import UTC, tzinfo
 from typing import Any
 
 from quiesce.records import RID, Document, Record, RecordKind
+from quiesce.sql.times import localize_times
 
 
 class Row:
@@ -71,13 +73,15 @@ class RecordRow(Row):
     size: int = 0
 
     @classmethod
-    def from_record(cls, record: Record) -> RecordRow:
-        """Decode a record.
+    def from_record(cls, record: Record, zone: tzinfo) -> RecordRow:
+        """Decode a record. `zone` is the time zone of its database.
 
         Raises:
             InvalidDocument: the body of the record is damaged.
         """
         document = Document(value=record.body) if record.kind is RecordKind.BLOB else record.document()
+        if zone is not UTC:
+            document = localize_times(document, zone)
         return cls(record.rid, record.version, document, record.kind, len(record.body))
 
     def get(self, name: str, default: Any = None) -> Any:

@@ -24,6 +24,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
+from quiesce.sql.times import localize_times
 from quiesce.v1.database_pb2 import Database, SchemaChange
 
 # Decodes values as the nodes do for the keys of an index.
@@ -172,7 +173,8 @@ class StagedTransaction:
             staged = self._changes.records.get(value.rid)
             if staged is not None and not staged.deleted:
                 record = staged.record
-                value.rid, value.version, value.document = record.rid, record.version, record.document()
+                document = localize_times(record.document(), self._changes.catalog.time_zone)
+                value.rid, value.version, value.document = record.rid, record.version, document
             return value
         if isinstance(value, ComputedRow):
             value.columns = self.refresh_value(value.columns)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import unicodedata
 from collections.abc import Callable
-from datetime import UTC
+from datetime import UTC, tzinfo
 from decimal import Decimal
 from typing import Any, TypeAlias
 
@@ -62,6 +62,11 @@ def get_wider_type(left: Any, right: Any) -> ValueType:
     return max(get_type(left), get_type(right), key=_NUMBER_RANKS.__getitem__)
 
 
+def get_time_zone(left: Any, right: Any) -> tzinfo:
+    """Return the time zone for an operation on two values: that of the first DATETIME, which has its database's."""
+    return getattr(left, "tzinfo", None) or getattr(right, "tzinfo", None) or UTC
+
+
 def to_float32(value: float) -> Float:
     """Round a number to a 32-bit float. A number that is too large becomes infinite."""
     try:
@@ -83,7 +88,7 @@ def _convert_to_common_type(left: Any, right: Any) -> tuple[ValueType, Any, Any]
     elif common_type is ValueType.DATE:
         # A day is its midnight. The other value keeps its time.
         common_type = ValueType.DATETIME
-    zone = getattr(left, "tzinfo", None) or getattr(right, "tzinfo", None) or UTC
+    zone = get_time_zone(left, right)
     try:
         left, right = convert(left, common_type, zone), convert(right, common_type, zone)
     except InvalidTimeText as error:

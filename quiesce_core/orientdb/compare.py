@@ -16,9 +16,10 @@ from google.protobuf.json_format import MessageToDict
 from quiesce.errors import InvalidRequest
 from quiesce.records.shapes import parse_field_types
 from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.sql.times import load_time_zone
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
-from quiesce_core.orientdb.dates import DateConverter, load_time_zone
+from quiesce_core.orientdb.dates import DateConverter
 from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
 from quiesce_core.orientdb.links import LinkTypeAnnotator, collect_property_types
 from quiesce_core.orientdb.reader import ExportReader

@@ -9,11 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any
-from zoneinfo import ZoneInfo
 
-from quiesce.errors import InvalidRequest
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import maybe_dated
 from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, parse_json, to_json
@@ -32,19 +30,7 @@ _DATE_TYPE_CODES = frozenset("ta")
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 
 
-def load_time_zone(name: str) -> ZoneInfo:
-    """Return a time zone.
-
-    Raises:
-        InvalidRequest: the time zone does not exist.
-    """
-    try:
-        return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
-        raise InvalidRequest(detail=f"there is no time zone `{name}`; an example is Europe/Rome") from None
-
-
-def parse_date_ms(text: str, zone: ZoneInfo) -> int | None:
+def parse_date_ms(text: str, zone: tzinfo) -> int | None:
     """Return a date of an export in milliseconds since 1970, or None if the text is not a date."""
     match = _DATE_TEXT.fullmatch(text)
     if not match:
@@ -68,7 +54,7 @@ class DateConverter:
     """
 
     types: Mapping[str, Mapping[str, str]]
-    zone: ZoneInfo
+    zone: tzinfo
     exporter_version: int
     # The number of converted fields.
     converted_count: int = 0

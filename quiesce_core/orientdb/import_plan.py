@@ -15,6 +15,7 @@ import msgspec
 from quiesce.errors import FileUnusable
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
+from quiesce.sql.times import TIME_ZONE_SECTION, load_time_zone
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
@@ -28,7 +29,7 @@ from quiesce.v1.database_pb2 import (
     SchemaChange,
 )
 from quiesce.v1.record_pb2 import Operation, RecordKind
-from quiesce_core.orientdb.dates import DateConverter, load_time_zone
+from quiesce_core.orientdb.dates import DateConverter
 from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, minimize_json_escapes, parse_json, to_json
 from quiesce_core.orientdb.links import LinkChecker, LinkTypeAnnotator, LinkWalker, collect_property_types
 from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, ImportOptions, OnError
@@ -125,6 +126,9 @@ class ImportPlan:
             if not can_regenerate_index_json(index, classes, clusters)
         }
         sections = dict(self.survey.preserved)
+        # Without the option, an export of Quiesce keeps the time zone that it names.
+        if self.options.time_zone != "UTC":
+            sections[TIME_ZONE_SECTION] = msgspec.json.encode(self.options.time_zone)
         if raw_indexes:
             sections["indexes"] = msgspec.json.encode(raw_indexes)
         if self.rid_map.is_identity:

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from quiesce.errors import QuiesceError
 from quiesce.text import format_amount
 from quiesce_core.orientdb.import_check import ImportFaults, KeyConflict
-from quiesce_core.orientdb.import_plan import ImportPlan, RecordConverter
+from quiesce_core.orientdb.import_plan import RecordConverter
+from quiesce_core.orientdb.inactive_features import describe_inactive_features
 from quiesce_core.orientdb.links import DanglingLink
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord
-from quiesce_core.schema.patterns import compile_pattern
 
 
 class ImportProgress:
@@ -123,7 +123,7 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
 def _collect_report_notes(converter: RecordConverter) -> list[str]:
     plan, dates = converter.plan, converter.dates
     options = plan.options
-    notes = [*options.without_effect, *_describe_unsupported_regexps(plan)]
+    notes = [*options.without_effect, *describe_inactive_features(plan)]
     if not options.migrate_links and not plan.rid_map.is_identity:
         notes.append(
             "record ids have changed and links have not (migrate-links is false): they may lead to other records"
@@ -137,19 +137,4 @@ def _collect_report_notes(converter: RecordConverter) -> list[str]:
             f"{format_amount(dates.unconverted_count, 'texts')} kept as text, although a date is possible: "
             f"{', '.join(dates.unconverted_paths)}"
         )
-    return notes
-
-
-def _describe_unsupported_regexps(plan: ImportPlan) -> list[str]:
-    notes = []
-    for owner in plan.survey.schema.classes:
-        for prop in owner.properties:
-            if prop.HasField("regexp"):
-                try:
-                    compile_pattern(prop.regexp)
-                except ValueError as error:
-                    notes.append(
-                        f"the regexp of property {owner.name}.{prop.name} is kept and exported again, but not "
-                        f"enforced: {error}"
-                    )
     return notes

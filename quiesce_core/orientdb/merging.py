@@ -14,6 +14,7 @@ from functools import cached_property
 import msgspec
 
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict, QuiesceError
+from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,
@@ -463,8 +464,9 @@ class DatabaseMerge:
             elif section == "indexes":
                 merged_indexes = _decode_json_object(text) | _decode_json_object(existing[section])
                 merged[section] = msgspec.json.encode(merged_indexes)
-        # The file's `info` does not describe a database that existed before.
+        # The file's `info` and time zone do not describe a database that existed before.
         merged.pop("info", None)
+        merged.pop(TIME_ZONE_SECTION, None)
         return merged
 
     async def drop_hidden_clusters(self, client: ImportClient) -> None:

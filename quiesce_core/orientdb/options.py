@@ -182,7 +182,7 @@ class ImportOptions:
     )  # fmt: skip
     # OrientDB wrote such dates in the time zone of its database.
     time_zone: str = declare_option(
-        "UTC", "timeZone", "Time zone of dates that the file has as text (default: UTC).", parse=str, metavar="NAME"
+        "UTC", "timeZone", "Time zone of the exported database (default: UTC).", parse=str, metavar="NAME"
     )
     # None: all classes.
     include_classes: frozenset[str] | None = declare_name_list_option(

@@ -71,7 +71,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
         "localeCountry": "",
         "localeLanguage": "en",
         "charSet": "UTF-8",
-        "timezone": "UTC",
+        "timezone": catalog.time_zone_name,
         "clusterSelection": None,
         "minimumClusters": 1,
         "conflictStrategy": None,

@@ -9,6 +9,7 @@ their properties, and a vertex keeps its edges when it is changed, and loses the
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, tzinfo
 from http import HTTPStatus
 from typing import Any
 
@@ -26,6 +27,7 @@ from quiesce.sql.rows import RecordRow
 from quiesce.sql.script_statements import Begin, Commit, Let, Return
 from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, run_script
 from quiesce.sql.syntax import Delete, Field, Insert, Literal, RecordTarget, ReplaceContent, Select, Update
+from quiesce.sql.times import contains_time
 from quiesce.unicode import to_lower_case
 from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
@@ -52,6 +54,7 @@ async def create_document(request: WebRequest) -> Response:
     if not submitted.class_name:
         raise InvalidRequest(detail="a new record needs a class: add `@class`")
     session = request.session
+    submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
 
     def insert_record(thread: StatementThread) -> RecordRow:
         text = f"INSERT INTO `{submitted.class_name}` CONTENT :document"
@@ -71,6 +74,7 @@ async def create_document(request: WebRequest) -> Response:
 async def update_document(request: WebRequest) -> Response:
     """PUT or PATCH /document/DATABASE/RID: replace all fields. PATCH and `updateMode=partial` keep the others."""
     rid, submitted = _parse_path_rid(request), SubmittedDocument(await request.read_body())
+    submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
     expected_version = _get_expected_version(request, submitted.version)
     if expected_version is None and request.method == "PATCH":
         expected_version = 0
@@ -114,7 +118,15 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
     if expected_version is not None and record.version != expected_version:
         raise StaleVersion(rid=rid, actual=record.version, expected=expected_version)
     request.reserve_memory(len(record.body))
-    return RecordRow.from_record(record)
+    row = RecordRow.from_record(record, UTC)
+    zone = await _fetch_time_zone(request, row.document)
+    return row if zone is UTC else RecordRow.from_record(record, zone)
+
+
+async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
+    """Return the time zone for a document: that of the database. A document without times saves this call."""
+    session = request.session
+    return Catalog(await session.client.database(session.database)).time_zone if contains_time(document) else UTC
 
 
 async def _run_if_unchanged(
@@ -215,8 +227,15 @@ def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
 
 def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[ScriptStep]:
     """Return the steps that create, replace or delete a record: `kind` is c, u or d. The last one gives the record."""
+
+    def build_insert(database: DatabaseAccess) -> Statement:
+        if contains_time(submitted.document):
+            with database.open_view() as view:
+                submitted.set_time_zone(view.catalog.time_zone)
+        return Insert(submitted.class_name or "", content=(Literal(submitted.document),))
+
     if kind == "c":
-        return [Insert(submitted.class_name or "", content=(Literal(submitted.document),))]
+        return [build_insert]
     rid = submitted.rid
     if rid is None:
         raise InvalidRequest(detail="a record to replace or delete needs its id: add `@rid`")
@@ -227,11 +246,12 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
             catalog, records = view.catalog, view.get([rid])
         if not records:
             raise UnknownRecord(rid=rid, database=catalog.name)
-        stored = RecordRow.from_record(records[0])
+        stored = RecordRow.from_record(records[0], catalog.time_zone)
         if submitted.version is not None and submitted.version != stored.version:
             raise StaleVersion(rid=rid, actual=stored.version, expected=submitted.version)
         if kind == "d":
             return Delete(_get_graph_kind(stored, catalog), target)
+        submitted.set_time_zone(catalog.time_zone)
         submitted.restore_unchanged_fields(stored)
         return Update(target, (ReplaceContent(Literal(submitted.document)),))
 

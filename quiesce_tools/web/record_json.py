@@ -1,7 +1,7 @@
 """The JSON of OrientDB's HTTP interface: records and rows as answers have them, and documents as clients send them.
 
-It is almost the JSON of an export. But dates are texts in UTC, a text that looks like a record id is a link, and an
-object with a record id is a link to that record.
+It is almost the JSON of an export. But dates are texts in the time zone of the database, a text that looks like a
+record id is a link, and an object with a record id is a link to that record.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 import re
 from base64 import b64encode
 from collections.abc import Mapping
-from datetime import date, datetime
+from datetime import date, datetime, tzinfo
 from decimal import Decimal
 from typing import Any
 
@@ -36,6 +36,7 @@ from quiesce.records import (
 )
 from quiesce.sql.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.times import attach_time_zone
 from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
 from quiesce_tools.web.requests import encode_json
 
@@ -152,6 +153,10 @@ class SubmittedDocument:
         self.document = Document((name, _convert_rid_strings(value)) for name, value in decode_document(text).items())
         self._submitted_json = msgspec.json.decode(text)
 
+    def set_time_zone(self, zone: tzinfo) -> None:
+        """Read the texts that `@fieldTypes` declares as times in the time zone of the database."""
+        self.document = _reread_time_texts(self.document, self._submitted_json, zone)
+
     def restore_unchanged_fields(self, stored: RecordRow) -> None:
         """Replace each field that the client has sent back as it was served by the stored value.
 
@@ -162,6 +167,16 @@ class SubmittedDocument:
         for name, value in stored.items():
             if name in self._submitted_json and self._submitted_json[name] == served[name]:
                 self.document[name] = value
+
+
+def _reread_time_texts(value: Any, submitted: Any, zone: tzinfo) -> Any:
+    if isinstance(value, datetime) and isinstance(submitted, str) and not submitted.lstrip("-").isdigit():
+        return attach_time_zone(value, zone)
+    if isinstance(value, dict) and isinstance(submitted, dict):
+        return type(value)((key, _reread_time_texts(item, submitted.get(key), zone)) for key, item in value.items())
+    if type(value) is list and isinstance(submitted, list):
+        return [_reread_time_texts(*pair, zone) for pair in zip(value, submitted, strict=True)]
+    return value
 
 
 def _replace_records_with_rids(value: Any) -> Any:

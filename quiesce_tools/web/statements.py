@@ -190,10 +190,10 @@ class StatementExecution:
         endpoints = {
             end for edge in edges.values() for end in (edge.get("out"), edge.get("in")) if isinstance(end, RID)
         }
-        vertices |= self._read_records(endpoints - vertices.keys())
+        vertices |= self._read_records(endpoints - vertices.keys(), catalog)
         # An edge between two of the vertices is in the `out_` field of one and in the `in_` field of the other.
         inner_edge_rids = _collect_edge_rids(vertices.values(), "out_") & _collect_edge_rids(vertices.values(), "in_")
-        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys())
+        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys(), catalog)
         edges |= {rid: row for rid, row in inner_edges.items() if catalog.is_subclass(row.class_name or "", "E")}
         return [*vertices.values()], [*edges.values()]
 
@@ -207,14 +207,13 @@ class StatementExecution:
                 self._request.reserve_memory(row.size)
                 yield row
 
-    def _read_records(self, rids: Iterable[RID]) -> dict[RID, RecordRow]:
+    def _read_records(self, rids: Iterable[RID], catalog: Catalog) -> dict[RID, RecordRow]:
         """Read records, in their current state. Records that do not exist are left out."""
         rows_by_id = {}
         for batch in split_into_batches(sorted(rids)):
             records = self._thread.run(self._session.client.get(self._session.database, batch))
-            rows_by_id.update(
-                {row.rid: row for row in self._filter_records(map(RecordRow.from_record, records.values()))}
-            )
+            rows = (RecordRow.from_record(record, catalog.time_zone) for record in records.values())
+            rows_by_id.update({row.rid: row for row in self._filter_records(rows)})
         return rows_by_id
 
     # --- the rows

@@ -74,7 +74,8 @@ class OrientDbEngine:
         """Raises EngineUnavailable where OrientDB cannot run here."""
         self.jars: Jars = fetch_jars(version)
         directory.mkdir(parents=True, exist_ok=True)
-        command = [self.jars.java, f"-Xmx{heap_mb}m", *(f"-D{one}" for one in _SETTINGS)]
+        # JVMs in containers may share a file for performance data. A warning about it would be among the answers.
+        command = [self.jars.java, f"-Xmx{heap_mb}m", "-XX:-UsePerfData", *(f"-D{one}" for one in _SETTINGS)]
         command += [f"--add-opens=java.base/{one}=ALL-UNNAMED" for one in _OPENED]
         command += ["-cp", self.jars.class_path, "Driver", str(directory)]
         self._process = subprocess.Popen(

@@ -60,11 +60,12 @@ MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
 NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
 BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
+GRAPH_OPERANDS = "`out()` and the like before IN"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
-    NULL_CHAINS,
+    NULL_CHAINS, GRAPH_OPERANDS,
 )  # fmt: skip
 
 _SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
@@ -73,7 +74,7 @@ _BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "re
 _ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
 _AGGREGATES = ("min", "max", "sum", "avg")
 _TIMES = (ValueType.DATE, ValueType.DATETIME)
-_OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
+OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
 
 
 def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
@@ -144,43 +145,53 @@ def _list_keys(select: Select) -> Iterator[tuple[str, tuple[Any, ...]]]:
     yield from (("ORDER", (ordering.expression,)) for ordering in select.order_by)
 
 
+def follows_edges(expression: Any) -> bool:
+    """Return whether the value of an expression may be that of `out()` or the like, an iterator in OrientDB."""
+    if not isinstance(expression, FunctionCall | MethodCall):
+        return False
+    passes_argument = expression.name.lower() in ("coalesce", "ifnull", "if")
+    return expression.name.lower() in GRAPH_FUNCTIONS or (
+        passes_argument and any(map(follows_edges, expression.arguments))
+    )
+
+
 def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
     if operator in (*_SINGLE, "+", "-", "*", "/", "%", "CONTAINSALL", "CONTAINSANY") and any(
         isinstance(operand, Subquery) for operand in operands
     ):
         yield SUBQUERIES
-    first = operands[0]
-    follows_edges = isinstance(first, FunctionCall | MethodCall) and first.name.lower() in GRAPH_FUNCTIONS
-    if follows_edges and (
+    if follows_edges(operands[0]) and (
         operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY")
         or (operator == "CONTAINS" and isinstance(operands[1], Subquery | ListLiteral))
     ):
         yield BAGS
+    if operator in ("IN", "NOT IN") and follows_edges(operands[0]):
+        yield GRAPH_OPERANDS
     if operator == "DEFINED" and not isinstance(operands[0], Field):
         yield DEFINED_PATHS
     if operator == "INSTANCEOF" and operands[0] != Field("@this"):
         yield DEFINED_PATHS
 
 
-def _flatten(value: Any) -> Iterator[Any]:
+def flatten_value(value: Any) -> Iterator[Any]:
     """Yield a value and all values in it."""
     yield value
     if isinstance(value, dict) or is_collection(value):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _flatten(item)
+            yield from flatten_value(item)
 
 
-def _is_unordered(value: Any) -> bool:
+def is_unordered(value: Any) -> bool:
     return get_type(value) in (ValueType.SET, ValueType.MAP, ValueType.DOCUMENT) and len(value) > 1
 
 
-def _has_own_text(value: Any) -> bool:
-    return any(_is_unordered(part) or isinstance(part, Document | RID | bytes) for part in _flatten(value))
+def has_own_text(value: Any) -> bool:
+    return any(is_unordered(part) or isinstance(part, Document | RID | bytes) for part in flatten_value(value))
 
 
 def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     first = values[0]
-    parts = [part for value in values for part in _flatten(value)]
+    parts = [part for value in values for part in flatten_value(value)]
     if operator in (*_SINGLE, *_MEMBERSHIP):
         yield from _inspect_comparison(operator, *values)
     yield from _inspect_texts(operator, values)
@@ -194,7 +205,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         isinstance(part, bytes) for part in parts
     ):
         yield BYTES
-    if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(_is_unordered, parts)):
+    if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(is_unordered, parts)):
         by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
         if not by_name or get_type(first) is ValueType.SET:
             yield ORDER_OF_SETS
@@ -211,7 +222,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
 
 
 def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
-    if operator in _ON_TEXTS and any(map(_has_own_text, values)):
+    if operator in _ON_TEXTS and any(map(has_own_text, values)):
         yield TEXT_OF_OBJECTS
     if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
         yield SURROGATES
@@ -235,7 +246,7 @@ def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
         and (operator != "CONTAINS" or is_collection(right))
     ):
         yield BAGS
-    for one_side, other_side in product(_flatten(left), _flatten(right)):
+    for one_side, other_side in product(flatten_value(left), flatten_value(right)):
         is_nested = one_side is not left or other_side is not right
         yield from _inspect_pair(operator, one_side, other_side, right, is_nested=is_nested)
 
@@ -253,9 +264,9 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
             yield from _inspect_number_size(right, limits.get(left_type, 1 << 31))
     if left_type is ValueType.SHORT and right_type is ValueType.BYTE:
         yield from _inspect_number_size(left, 1 << 7)
-    if left_type in _TIMES and isinstance(right, str) and _OTHER_TIME_TEXT.fullmatch(right):
+    if left_type in _TIMES and isinstance(right, str) and OTHER_TIME_TEXT.fullmatch(right):
         yield TIME_TEXTS
-    if isinstance(left, str) and not isinstance(right, RID) and _has_own_text(right):
+    if isinstance(left, str) and not isinstance(right, RID) and has_own_text(right):
         yield TEXT_OF_OBJECTS
     # Behind a link, OrientDB compares the first field of a document.
     has_field = any(
@@ -292,7 +303,7 @@ def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]
 
 def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
     """Inspect the values that an aggregate, a grouping or an ordering gets from all records."""
-    parts = [part for value in values for part in _flatten(value)]
+    parts = [part for value in values for part in flatten_value(value)]
     numbers = [part for part in parts if is_number(part)]
     if operator == "ORDER" and len({get_type(value) for value in values} - {ValueType.NULL}) > 1:
         yield MIXED_ORDER

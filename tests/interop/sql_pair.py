@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 from quiesce.client import AsyncClient
 from quiesce.records import RID
@@ -17,21 +20,15 @@ RECORD_COUNT = 12
 EDGE_COUNT = 14
 
 
-def fill_engine_database(engine: OrientDbEngine, database: str, seed: int) -> list[RID]:
-    """Create the schema, records and edges in an empty database of the engine. Return the ids of the records of T."""
-    for statement in SCHEMA:
-        engine.sql(database, statement)
-    rids = [
-        RID.parse(engine.sql(database, f"CREATE VERTEX {'TTU'[k % 3]} SET k = {k}")[0]["rid"])
-        for k in range(RECORD_COUNT)
-    ]
-    random = Random(seed)
+def create_engine_records(run: Callable[[str], list[dict[str, Any]]], random: Random) -> list[RID]:
+    """Create records and edges. `run` runs a statement in the engine. Return the ids of the records of T."""
+    rids = [RID.parse(run(f"CREATE VERTEX {'TTU'[k % 3]} SET k = {k}")[0]["rid"]) for k in range(RECORD_COUNT)]
     generator = SqlGenerator(random, rids)
     # The last record has no values.
     for rid in rids[:-1]:
-        engine.sql(database, f"UPDATE {rid} SET {generator.assignments()}")
+        run(f"UPDATE {rid} SET {generator.assignments()}")
     for number in range(EDGE_COUNT):
-        engine.sql(database, f"CREATE EDGE L FROM {random.choice(rids)} TO {random.choice(rids)} SET i = {number % 4}")
+        run(f"CREATE EDGE L FROM {random.choice(rids)} TO {random.choice(rids)} SET i = {number % 4}")
     return rids
 
 
@@ -40,7 +37,9 @@ def load_databases(engine: OrientDbEngine, cluster: Cluster, directory: Path, na
 
     Return the ids of the records of T. The engine has no indexes, because they change its answers.
     """
-    rids = fill_engine_database(engine, name, seed)
+    for statement in SCHEMA:
+        engine.sql(name, statement)
+    rids = create_engine_records(partial(engine.sql, name), Random(seed))
     export = directory / f"{name}.json.gz"
     engine.export_file(name, export)
 

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Callable, Mapping
+from datetime import UTC
+from decimal import Decimal
 from typing import Any, get_args
 
-from quiesce.records import RID, Document, Float
-from quiesce.sql.conversion import TIME_TYPES, ValueType, get_type, is_collection, is_number, to_milliseconds, to_text
+from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, LinkBag, LinkSet, Long, Record, Short
+from quiesce.sql.conversion import (
+    TIME_TYPES,
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    to_milliseconds,
+    to_text,
+)
 from quiesce.sql.parser import Statement
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.schema_statements import SchemaStatement
@@ -46,6 +58,58 @@ def format_row(row: Row) -> str:
 def format_engine_row(row: dict[str, Any]) -> str:
     """Return a row of the engine in the form of `format_row`."""
     return _text(_engine_row(row))
+
+
+def decode_engine_row(row: dict[str, Any]) -> Document:
+    """Return a record or an embedded document of the engine with the types of Quiesce."""
+    class_field = {"@class": row["class"]} if "class" in row else {}
+    return Document(class_field | {name: _decode_engine_value(value) for name, value in row["fields"].items()})
+
+
+_SCALAR_DECODERS: dict[str, Callable[[Any], Any]] = {
+    "BYTE": Byte, "SHORT": Short, "LONG": Long, "FLOAT": Float, "DOUBLE": float, "DECIMAL": Decimal, "LINK": RID.parse,
+    "BINARY": base64.b64decode, "DATETIME": lambda milliseconds: convert(milliseconds, ValueType.DATETIME),
+    "LINKBAG": lambda links: LinkBag(map(RID.parse, links)), "ROW": decode_engine_row,
+}  # fmt: skip
+
+
+def _decode_engine_value(typed: dict[str, Any]) -> Any:
+    kind, value = typed["type"], typed["value"]
+    if kind in ("LIST", "SET"):
+        items = [_decode_engine_value(item) for item in value]
+        if kind == "LIST":
+            return items
+        return LinkSet(items) if items and all(isinstance(item, RID) for item in items) else EmbeddedSet(items)
+    if kind in ("MAP", "EMBEDDED"):
+        fields = {key: _decode_engine_value(item) if isinstance(item, dict) else item for key, item in value.items()}
+        return fields if kind == "MAP" else Document(fields)
+    return _SCALAR_DECODERS[kind](value) if kind in _SCALAR_DECODERS else value
+
+
+def describe_records(records: Mapping[RID, Record], before: Mapping[RID, Record]) -> dict[str, Any]:
+    """Return each field of some records with its type. Records that are not in `before` are numbered from 0."""
+    new_ids = {f'"{rid}"': f'"new {number}"' for number, rid in enumerate(sorted(records.keys() - before.keys()))}
+    fields = {}
+    for rid, record in records.items():
+        for name, value in RecordRow.from_record(record, UTC).document.items():
+            text = _text(_typed(_normalize_links(value, records)))
+            for old_id, new_id in new_ids.items():
+                text = text.replace(old_id, new_id)
+            fields[f"{new_ids.get(_text(str(rid)), rid)} {name}"] = text
+    return fields
+
+
+def _normalize_links(value: Any, records: Mapping[RID, Record]) -> Any:
+    """Sort a bag. The engine shows a link to a deleted record as null in a set or a map, so leave such links out."""
+    if isinstance(value, LinkBag):
+        return sorted(filter(None, value))
+    if isinstance(value, dict):
+        return type(value)(
+            (key, None if isinstance(item, RID) and item not in records else item) for key, item in value.items()
+        )
+    if get_type(value) is ValueType.SET and all(isinstance(item, RID | None) for item in value):
+        return {item for item in value if item in records}
+    return value
 
 
 def normalize_order(outcome: Outcome) -> Outcome:

@@ -14,13 +14,12 @@ from quiesce_core.orientdb import import_database
 from quiesce_tools.cli.console.session import ConsoleSession
 from tests.interop.engine import OrientDbEngine
 from tests.interop.sql_rows import normalize_order, run_on_orientdb, run_on_quiesce
-from tests.paths import EXAMPLES
+from tests.paths import WORLD
 from tests.scenarios.cluster import Cluster
 
 STATEMENTS = Path(__file__).with_name("console_statements.sql")
 # Lists of these have no order of their own.
 _OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
-WORLD = EXAMPLES / "world-3.2.34.json.gz"
 
 
 @pytest.mark.timeout(600)

@@ -651,6 +651,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"float(single.format_shortest()) == double": "True"},
     ),
     Mutant(
+        "boolean-is-a-list-position",
+        breaks="P18: REMOVE deletes the wrong item",
+        kill="pytest tests/unit/quiesce/sql/test_documents.py",
+        where="quiesce.sql.documents:_is_list_position",
+        changes={"get_type(key) in INTEGER_TYPES": "isinstance(key, int)"},
+    ),
+    Mutant(
+        "text-default-is-computed",
+        breaks="P18: the default en-US is not stored as written",
+        kill="pytest tests/unit/quiesce/sql/test_documents.py",
+        where="quiesce.sql.properties:PropertyConverter.compute_default",
+        changes={"_parse_default(": "(lambda text, _: _parse_default_expression(text))("},
+    ),
+    Mutant(
         "failed-statement-stays-in-transaction",
         breaks="P1: a transaction commits the first batches of a statement that has failed",
         kill="pytest tests/unit/quiesce/sql/test_transactions.py",

@@ -13,12 +13,11 @@ import pytest
 
 from quiesce.errors import FileUnusable, InvalidOption, UnknownClass
 from quiesce_core.orientdb import survey_export
-from tests.paths import EXAMPLES, ROOT
+from tests.paths import EXAMPLES, ROOT, WORLD
 from tests.scenarios.cli import quiesce, user_environment
 from tests.scenarios.cluster import Cluster
 
 GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 
 
 @pytest.fixture(scope="module")

@@ -17,13 +17,11 @@ from quiesce.errors import QuiesceError
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
 from quiesce.v1 import record_pb2, record_pb2_grpc
-from tests.paths import ROOT
+from tests.paths import WORLD
 from tests.scenarios.cli import quiesce, refused
 from tests.scenarios.cluster import Cluster, free_ports
 from tests.scenarios.people import DATABASE, contents, make_database, person
 from tests.scenarios.raw import blocking_channel
-
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 
 
 @pytest.fixture(scope="module")

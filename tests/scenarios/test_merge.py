@@ -15,13 +15,11 @@ from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb.reader import ExportReader
-from tests.paths import ROOT
+from tests.paths import WORLD
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.people import DATABASE, contents, make_database
-
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 
 
 def merged(cluster: Cluster, file: Path, *more: str) -> Answer:

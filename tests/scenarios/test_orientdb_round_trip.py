@@ -19,12 +19,10 @@ from quiesce.errors import (
 )
 from quiesce_core.orientdb import compare_exports
 from tests.comparison import compare_with_database
-from tests.paths import ROOT, SMALL_EXPORTS
+from tests.paths import ROOT, SMALL_EXPORTS, WORLD
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon
-
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 
 
 def done(cluster: Cluster, *arguments: str) -> dict[str, Any]:

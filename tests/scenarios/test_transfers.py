@@ -23,12 +23,11 @@ from quiesce.errors import (
     UnknownDatabase,
 )
 from quiesce_core.orientdb import survey_export
-from tests.paths import ROOT
+from tests.paths import WORLD
 from tests.scenarios.cli import Answer, quiesce
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon, until
 
-WORLD = ROOT / "examples" / "world-3.2.34.json.gz"
 LIMIT = 40 << 20
 
 

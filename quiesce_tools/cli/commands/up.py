@@ -289,7 +289,7 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
         lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
     lines += [
         "  quiesce nodes",
-        "  quiesce import examples/world-3.2.34.json.gz --database world" if is_new else "  quiesce databases",
+        "  quiesce import examples/world-3.2.49.json.gz --database world" if is_new else "  quiesce databases",
         *(["  quiesce backup"] if len(layout.members) > 1 else []),
         "",
         "Press Ctrl-C here to stop all processes.",

@@ -133,6 +133,8 @@ public final class Driver {
 
   private Object sql(ODatabaseDocumentInternal session, String text, long most) {
     long rows = 0;
+    // Otherwise a statement would read objects that earlier ones have changed, and not what is stored.
+    session.getLocalCache().clear();
     try (OResultSet found = session.command(text)) {
       while (found.hasNext()) {
         if (rows++ >= most) {

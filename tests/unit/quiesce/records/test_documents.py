@@ -202,8 +202,8 @@ def test_unbounded_nesting_is_refused() -> None:
         (b'{"v":[1,true],"@fieldTypes":"v=e"}', EmbeddedSet([1, True])),
         (b'{"v":[],"@fieldTypes":"v=n"}', LinkSet()),
         (b'{"v":[null,"#1:2"],"@fieldTypes":"v=z"}', LinkList([None, RID(1, 2)])),
-        (b'{"v":86399999,"@fieldTypes":"v=a"}', date(1970, 1, 1)),
-        (b'{"v":-1,"@fieldTypes":"v=a"}', date(1969, 12, 31)),
+        (b'{"v":86399999,"@fieldTypes":"v=a"}', datetime(1970, 1, 1, 23, 59, 59, 999_000, UTC)),
+        (b'{"v":-86400000,"@fieldTypes":"v=a"}', date(1969, 12, 31)),
     ],
 )
 def test_orientdb_bodies_are_decoded(body: bytes, value: Any) -> None:

@@ -49,6 +49,11 @@ class MemoryDatabase:
             return None
         return [row_to_dict(row) for row in result.records] if result.records else result.count
 
+    def load_records(self, records: dict[RID, Record]) -> None:
+        """Replace all records. New ones get ids far behind theirs."""
+        self.records = records
+        self._following = {cluster.id: 1_000_000 for cluster in self.message.clusters}
+
     # --- DatabaseAccess
 
     @contextmanager

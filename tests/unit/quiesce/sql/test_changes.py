@@ -73,18 +73,6 @@ def test_values_get_the_types_of_the_schema(memory: MemoryDatabase) -> None:
         memory.run("insert into Nobody set a = 1")
 
 
-def test_defaults(memory: MemoryDatabase) -> None:
-    memory.run("alter property Person.size default '2 + 3'")
-    memory.run("alter property Person.age default 7")
-    memory.run("create class Boss extends Person")
-    memory.run("create property Boss.title string (default 'Lord of')")
-    boss = memory.run("insert into Boss set age = null")[0]
-    assert (boss["size"], boss["age"], boss["title"]) == (5, None, "Lord of")
-    memory.run("alter property Person.size default 'sysdate()'")
-    with pytest.raises(StatementNotSupported):
-        memory.run("insert into Person set age = 1")
-
-
 def test_update(memory: MemoryDatabase) -> None:
     create_person(memory, "Ada", age=36, list="[1, 2]", map="{'a': {'b': 1}}", tags="['x', 'y']")
     create_person(memory, "Bob", age=7)

@@ -11,13 +11,14 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import AnswerTooLarge, InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.errors import AnswerTooLarge, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
 from quiesce.sql.conversion import ValueType, convert, get_type
 from quiesce.sql.functions import FUNCTIONS, METHODS, Aggregate
 from quiesce.sql.operators import COMPARISONS, apply_arithmetic, is_between
 from quiesce.sql.parser import get_parser, parse_statement
 from quiesce.sql.values import are_equal, compare_values, make_sort_key
+from tests.interop.change_differences import CHANGE_DIFFERENCES
 from tests.interop.sql_differences import ALL_DIFFERENCES
 from tests.paths import ROOT
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
@@ -41,16 +42,21 @@ def test_conversion_gives_its_target_type_or_fails() -> None:
 
 def test_no_pair_of_types_causes_an_internal_error() -> None:
     builtins = [(1, method) for method in METHODS.values()] + [(0, function) for function in FUNCTIONS.values()]
+    now = datetime(2020, 1, 2, tzinfo=UTC)
     for left, right in product(SAMPLES, repeat=2):
         calls = [
             *((test, (left, right)) for test in COMPARISONS.values()),
             *((apply_arithmetic, (operator, left, right)) for operator in (*"+-*/%", "||")),
             *((is_between, (left, right, right)), (sorted, ([make_sort_key(left), make_sort_key(right)],))),
             *((compute_aggregate, (name, left, right)) for name in ("min", "sum", "avg")),
-            *((builtin.call, (left, right, right)[: base + builtin.arity[0]]) for base, builtin in builtins),
+            *(
+                (builtin.call, (now,) * builtin.takes_now + (left, right, right)[: base + count])
+                for base, builtin in builtins
+                for count in builtin.arity[: 1 + 2 * builtin.takes_now]
+            ),
         ]
         for function, arguments in calls:
-            with suppress(UnfitValue):
+            with suppress(UnfitValue, StatementNotSupported, InvalidRequest):
                 function(*arguments)
 
 
@@ -183,4 +189,4 @@ def test_index_changes_neither_rows_nor_order(monkeypatch: pytest.MonkeyPatch) -
 
 def test_each_excused_difference_is_documented() -> None:
     page = (ROOT / "docs" / "sql.md").read_text(encoding="utf-8")
-    assert [name for name in ALL_DIFFERENCES if f"\n| {name} |" not in page] == []
+    assert [name for name in (*ALL_DIFFERENCES, *CHANGE_DIFFERENCES) if f"\n| {name} |" not in page] == []

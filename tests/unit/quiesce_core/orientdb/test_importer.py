@@ -43,7 +43,7 @@ from quiesce_core.orientdb import (
     importer,
 )
 from tests.comparison import compare_with_database
-from tests.paths import EXAMPLES, SMALL_EXPORTS
+from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.unit.quiesce_core.orientdb.cluster_in_memory import IMPORTING, ONLINE, ClusterInMemory, StoredDatabase
 from tests.unit.quiesce_core.orientdb.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 
@@ -304,7 +304,7 @@ class RecordingProgress(ImportProgress):
 
 async def test_world_export_is_imported(cluster: ClusterInMemory) -> None:
     lines = RecordingProgress()
-    path = EXAMPLES / "world-3.2.34.json.gz"
+    path = WORLD
     report = await import_database(cluster, path, "world", progress=lines)
     assert (report.records, report.engine_records, report.classes, report.indexes) == (79_505, 3, 18, 11)
     assert ("city", 17_003) in lines.done

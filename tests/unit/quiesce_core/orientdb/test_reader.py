@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from quiesce.errors import FileUnusable, MalformedExport, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
-from tests.paths import EXAMPLES, SMALL_EXPORTS
+from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.sampling import examples
 from tests.unit.quiesce_core.orientdb.reference_parser import assert_same_as_reference, read_sections_and_records
 
@@ -137,7 +137,7 @@ def test_types_of_a_field_without_a_name_are_not_lost(tmp_path: Path) -> None:
 
 
 def test_world_export_has_expected_records_per_cluster() -> None:
-    _, records = read_sections_and_records(EXAMPLES / "world-3.2.34.json.gz")
+    _, records = read_sections_and_records(WORLD)
     assert len(records) == 79_508
     # 3 of them are the engine's own.
     assert Counter(one.cluster for one in records) == {

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import tempfile
+from datetime import UTC
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 
 from nodes.offline.check import measure_extent
 from nodes.state.writes import RESERVED_KEYS_LEVEL
-from quiesce.errors import InvalidDocument, MalformedExport
+from quiesce.errors import InvalidDocument, MalformedExport, UnfitValue
 from quiesce.records import RID, Record, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
@@ -183,8 +184,11 @@ def run_statements(record: Record) -> None:
     memory = MemoryDatabase()
     rid = RID(CLASSLESS, 0)
     memory.records[rid] = Record(rid, 1, record.kind, record.body)
-    for projection in ("*", "a.@class, a.a, b[0]", "a.asString()"):
+    for projection in ("*", "a.@class, a.a", "a.asString()"):
         assert len(memory.run(f"SELECT {projection} FROM {rid}")) == 1
+    # A map has no positions.
+    with contextlib.suppress(UnfitValue):
+        memory.run(f"SELECT b[0] FROM {rid}")
     # A field that the library cannot write is a typed error. The record can always be replaced.
     with contextlib.suppress(InvalidDocument):
         memory.run(f"UPDATE {rid} SET c = 1")
@@ -195,7 +199,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     """Give a stored document to every reader. Return it after an export and an import."""
     cluster = database_with(body)
     record = Record.from_proto(cluster.databases["source"].records[4, 0])
-    encode_json(row_to_json(RecordRow.from_record(record)))
+    encode_json(row_to_json(RecordRow.from_record(record, UTC)))
     run_statements(record)
     copied, _ = await copy_by_export(cluster, folder / "export.json")
     inspect_export(folder / "export.json")

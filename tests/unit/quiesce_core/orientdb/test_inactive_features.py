@@ -1,0 +1,62 @@
+"""An import names what works in OrientDB and not here, and keeps the time zone of the database."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from quiesce.sql.catalog import Catalog
+from quiesce_core.orientdb import ImportOptions, import_database
+from tests.unit.quiesce_core.orientdb.cluster_in_memory import ClusterInMemory
+from tests.unit.quiesce_core.orientdb.export_builder import build_record_json, write_export
+
+DEFAULTS = {"at": "sysdate()", "id": "uuid()", "lang": "en-US", "number": "sequence('ids').next()"}
+CLASSES = [
+    {"name": "OFunction", "cluster-ids": [14]},
+    {"name": "OSequence", "cluster-ids": [15]},
+    {"name": "OSchedule", "cluster-ids": [16]},
+    {"name": "OUser", "cluster-ids": [17]},
+    {"name": "ORestricted"},
+    {"name": "OTriggered"},
+    {"name": "Note", "super-classes": ["ORestricted"], "short-name": "nn"},
+    {"name": "Alarm", "super-classes": ["OTriggered"], "customFields": {"onAfterCreate": "ring"}},
+    {
+        "name": "Item",
+        "properties": [
+            {"name": "day", "type": "DATE"},
+            *({"name": name, "type": "STRING", "default-value": text} for name, text in DEFAULTS.items()),
+        ],
+    },
+]
+
+
+@pytest.fixture
+def export(tmp_path: Path) -> Path:
+    sections = (
+        f'"schema":{json.dumps({"classes": CLASSES})}',
+        '"indexes":[{"name":"Note.text","type":"FULLTEXT","algorithm":"LUCENE"}]',
+    )
+    records = [build_record_json(14, 0, **{"@class": "OFunction"}), build_record_json(15, 0, **{"@class": "OSequence"})]
+    return write_export(tmp_path / "x.json", *records, sections=sections)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_report_names_inactive_features(export: Path, dry_run: bool) -> None:
+    report = await import_database(ClusterInMemory(), export, "x", ImportOptions(dry_run=dry_run))
+    notes = "\n".join(report.notes)
+    for text in (
+        "ORestricted has no effect on Note:", "stored functions", "(OTriggered) of Alarm", "sequences", "nn (Note)",
+        "Lucene indexes cannot be searched: Note.text", "password of a new OUser", "Item.number", "--time-zone",
+    ):  # fmt: skip
+        assert text in notes
+    for text in ("Item.at", "Item.id", "Item.lang", "OSchedule"):
+        assert text not in notes
+
+
+async def test_database_keeps_the_time_zone_of_its_import(export: Path) -> None:
+    cluster = ClusterInMemory()
+    report = await import_database(cluster, export, "x", ImportOptions(time_zone="Europe/Rome"))
+    assert Catalog(cluster.databases["x"].definition).time_zone_name == "Europe/Rome"
+    assert "--time-zone" not in "".join(report.notes)
