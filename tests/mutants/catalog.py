@@ -662,7 +662,7 @@ self._working.sessions._sessions = sessions._sessions
         breaks="P18: the default en-US is not stored as written",
         kill="pytest tests/unit/quiesce/sql/test_documents.py",
         where="quiesce.sql.properties:PropertyConverter.compute_default",
-        changes={"_parse_default(": "(lambda text, _: _parse_default_expression(text))("},
+        changes={"_parse_default": "lambda text, _: _parse_default_expression(text)"},
     ),
     Mutant(
         "failed-statement-stays-in-transaction",
