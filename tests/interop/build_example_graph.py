@@ -31,6 +31,8 @@ def build_example_graph(directory: Path) -> None:
         engine.database("world", storage="MEMORY") as name,
     ):
         engine.import_file(name, vertices_path, "-preserveRids=true", timeout_s=TIMEOUT_S)
+        # Two vertices of the source do list one edge.
+        engine.sql(name, "UPDATE V REMOVE in_Serves, out_Serves", timeout_s=TIMEOUT_S)
         for edge in edges:
             assignment = f" SET matched = {edge['matched']}" if edge["matched"] else ""
             engine.sql(name, f"CREATE EDGE {edge['label']} FROM {edge['source']} TO {edge['destination']}{assignment}")
