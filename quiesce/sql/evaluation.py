@@ -21,7 +21,7 @@ from quiesce.sql.conversion import (
     to_text,
     unwrap_column,
 )
-from quiesce.sql.functions import FUNCTIONS, METHODS
+from quiesce.sql.functions import get_builtin_function
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.operators import (
@@ -236,11 +236,7 @@ def _compile_call(
             return graph_function(value, labels, context.links, context.catalog) if has_records else None
 
         return follow_edges
-    function = (METHODS if base else FUNCTIONS).get(to_lower_case(name))
-    if function is None:
-        raise StatementNotSupported(what=f"The method .{name}()" if base else f"The function {name}()", instead="")
-    if len(evaluators) not in function.arity:
-        raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(evaluators)} arguments")
+    function = get_builtin_function(name, len(arguments), is_method=bool(base))
     call, inputs = function.call, [*base, *evaluators]
     if function.takes_now:
         call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))

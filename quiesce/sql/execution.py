@@ -9,6 +9,8 @@ from typing import TypeAlias
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.sql.changes import StatementProgress, WriteExecutor
 from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.functions import AGGREGATE_NAMES, get_builtin_function
+from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.queries import QueryExecutor
 from quiesce.sql.rows import Row
 from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
@@ -17,12 +19,16 @@ from quiesce.sql.syntax import (
     CreateVertex,
     Delete,
     DeleteEdgesBetween,
+    FunctionCall,
     Insert,
+    MethodCall,
     RecordStatement,
     Select,
     Truncate,
     Update,
 )
+from quiesce.sql.variables import walk_syntax_tree
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
 
 WriteStatement: TypeAlias = RecordStatement | SchemaStatement
@@ -49,6 +55,22 @@ class CommandResult:
     def has_changed(self) -> bool:
         """Whether records or the schema were written."""
         return self.batches > 0 or self.database is not None
+
+
+def check_calls(statement: object) -> None:
+    """Check the calls of a statement before it runs. Otherwise it would depend on the records whether they fail.
+
+    Raises:
+        StatementNotSupported, UnfitValue: a function or method is unknown, or does not take its arguments.
+    """
+    nodes = list(walk_syntax_tree(statement))
+    # The planner checks the aggregates and `expand` of a query.
+    query_functions = (*AGGREGATE_NAMES, "expand") if any(isinstance(node, Select) for node in nodes) else ()
+    for call in nodes:
+        if isinstance(call, FunctionCall | MethodCall):
+            name, is_method = to_lower_case(call.name), isinstance(call, MethodCall)
+            if name not in GRAPH_FUNCTIONS and (is_method or name not in query_functions):
+                get_builtin_function(call.name, len(call.arguments), is_method=is_method)
 
 
 def run_query(database: DatabaseAccess, select: object) -> Generator[Row]:
@@ -102,6 +124,7 @@ def execute_write_statement(
     database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
 ) -> CommandResult:
     """Run a statement once, and count its writes in `progress`."""
+    check_calls(statement)
     executor = WriteExecutor(database, progress)
     match statement:
         case Insert():

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
-from quiesce.errors import UnfitValue
+from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import EmbeddedSet, Long
 from quiesce.sql.conversion import (
     JAVA_WHITESPACE,
@@ -209,6 +209,21 @@ FUNCTIONS: dict[str, BuiltinFunction] = {
     "if": BuiltinFunction(_choose_value, range(2, 4)),
     "abs": BuiltinFunction(_compute_absolute_value, range(1, 2)),
 }
+
+
+def get_builtin_function(name: str, argument_count: int, *, is_method: bool) -> BuiltinFunction:
+    """Return the function or method for a call.
+
+    Raises:
+        StatementNotSupported: there is none of this name.
+        UnfitValue: it does not take so many arguments.
+    """
+    function = (METHODS if is_method else FUNCTIONS).get(to_lower_case(name))
+    if function is None:
+        raise StatementNotSupported(what=f"The method .{name}()" if is_method else f"The function {name}()", instead="")
+    if argument_count not in function.arity:
+        raise UnfitValue(detail=f"{'.' if is_method else ''}{name}() does not take {argument_count} arguments")
+    return function
 
 
 AGGREGATE_NAMES = frozenset(("count", "min", "max", "sum", "avg"))

@@ -25,6 +25,7 @@ from quiesce.sql.execution import (
     MAX_ATTEMPTS,
     CommandResult,
     WriteStatement,
+    check_calls,
     execute_write_statement,
     run_command,
     run_query,
@@ -78,6 +79,7 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
     Raises:
         InvalidTransaction: a transaction is not closed, or contains a statement that it cannot contain; a statement
             follows RETURN; or a variable has no LET.
+        StatementNotSupported, UnfitValue: a function or method is unknown, or does not take its arguments.
     """
     defined_names: set[str] = set()
     in_transaction = has_returned = False
@@ -85,6 +87,7 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
         if has_returned:
             raise InvalidTransaction(detail="RETURN ends the script, so it must be the last statement")
         _check_statement(statement, in_transaction=in_transaction, defined_names=defined_names)
+        check_calls(statement)
         if isinstance(statement, Let):
             defined_names.add(statement.name)
         has_returned = isinstance(statement, Return)

@@ -97,7 +97,8 @@ class Nemesis:
     async def recover(self, measured: StepMeasurement) -> None:
         """Wait until clients are served normally again. If that takes too long, it is a violation."""
         field, recorder = self._field, self._field.recorder
-        deadline = measured.healed_s + RECOVERED_WITHIN_S
+        # The replacement of a node may have continued after the healing. It has a limit of its own.
+        deadline = recorder.seconds() + RECOVERED_WITHIN_S
         while measured.written_s < 0 or measured.read_s < 0:
             now = recorder.seconds()
             behind = [node for node, at in field.watch.read_at.items() if at < measured.healed_s]

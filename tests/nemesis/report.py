@@ -9,7 +9,7 @@ from statistics import median
 from tests.nemesis.nemesis import Nemesis, StepMeasurement
 from tests.nemesis.recorder import Recorder
 
-# Minimum number of answered operations per minute, on any machine.
+# Minimum number of answered operations per minute. After the faults, the clients continue until they reach it.
 _MIN_PER_MINUTE = {
     ("read", "ok"): 60,
     ("write", "ok"): 30,
@@ -23,7 +23,7 @@ _MIN_PER_MINUTE = {
     ("audit", "ok"): 10,
     ("sql payment", "ok"): 10,
     ("sql audit", "ok"): 4,
-    ("snapshot", "ok"): 0.5,
+    ("snapshot", "ok"): 1,
     ("stale read", "ok"): 30,
     ("write sent twice", "ok"): 15,
     ("burst", "ok"): 15,

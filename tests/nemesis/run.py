@@ -30,6 +30,7 @@ from tests.nemesis.workloads.unique_keys import UniqueKeyWorkload
 # Long enough for the last calls of clients, which take at most 12 s.
 _LAST_CALLS_S = 20.0
 _STARTED_WITHIN_S = 60.0
+_ENOUGH_OPERATIONS_WITHIN_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,7 @@ async def run(
             task.add_done_callback(lambda done: _see_to(done, recorder))
         await conductor.run(steps(Random(f"{seed} steps"), names), recorder.seconds() + 60 * minutes, names)
         recorder.note("the end: everything is healed")
+        await _wait_for_enough_operations(recorder, minutes)
         world.over.set()
         await asyncio.wait(clients, timeout=_LAST_CALLS_S)
         await _judge(cluster, recorder, workloads)
@@ -86,6 +88,17 @@ async def _prepare(world: WorkloadContext, workloads: Sequence[Workload]) -> Non
     async with AsyncClient(world.addresses, timeout_s=_STARTED_WITHIN_S) as client:
         for workload in workloads:
             await workload.prepare(client)
+
+
+async def _wait_for_enough_operations(recorder: Recorder, minutes: float) -> None:
+    """Let the clients continue until they reach the minimum counts, which takes longer on a slow machine."""
+    if shortcomings := too_little(recorder, minutes):
+        recorder.note(f"the clients continue without faults: {'; '.join(shortcomings)}")
+    deadline_s = recorder.seconds() + _ENOUGH_OPERATIONS_WITHIN_S
+    while too_little(recorder, minutes):
+        if recorder.seconds() > deadline_s or recorder.violated.is_set():
+            return
+        await asyncio.sleep(0.2)
 
 
 async def _judge(cluster: Nodes, recorder: Recorder, workloads: Sequence[Workload]) -> None:

@@ -24,7 +24,7 @@ from tests.scenarios.daemon import Daemon
 
 # After this many payments, another ledger is opened, because an audit reads all records of a ledger.
 _MAX_PAYMENTS = 200
-_PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 8.0
+_PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 4.0
 _COORDINATOR = "127.0.0.1:7200"
 # A backup that a fault has hit must end soon, so that the next one can begin.
 _COORDINATOR_OPTIONS = ("--attempts", "1", "--checkpoint-timeout", "10s")
@@ -57,7 +57,7 @@ class PaymentWorkload:
         yield self._pay("payments-script", _pay_by_script)
         yield self._pay("payments-block", _pay_in_block)
         yield self._audit("audit-sql")
-        yield self._back_up("backups")
+        yield self._run_coordinator()
 
     def judge(self, contents: Contents) -> None:
         for ledger in self._ledgers:
@@ -122,9 +122,8 @@ class PaymentWorkload:
         ):
             self._world.recorder.violate(f"{name}: unexpected {type(error).__name__}: {error.message()}")
 
-    async def _back_up(self, name: str) -> None:
-        """Back up the newest ledger again and again. Restore each snapshot, and check it."""
-        rng, recorder = self._world.random(name), self._world.recorder
+    async def _run_coordinator(self) -> None:
+        """Take snapshots until the run is over. The end does not wait for a backup."""
         self._repository.mkdir()
         arguments = ["--listen", _COORDINATOR, "--cluster", ",".join(self._world.addresses)]
         coordinator = Daemon(
@@ -132,25 +131,27 @@ class PaymentWorkload:
             self._directory / "coordinator.log",
         )
         coordinator.start()
-        run_end = asyncio.create_task(self._world.over.wait())
-        backup: asyncio.Task[None] | None = None
+        backups, run_end = asyncio.create_task(self._back_up(coordinator)), asyncio.create_task(self._world.over.wait())
         try:
-            # The run ends without waiting for a backup, unless it has no snapshot yet.
-            while not run_end.done() or not recorder.counts["snapshot", "ok"]:
-                backup = asyncio.create_task(self._check_new_snapshot(self._ledgers[-1]))
-                await asyncio.wait(
-                    {backup, run_end} if recorder.counts["snapshot", "ok"] else {backup},
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
-                if backup.done():
-                    backup.result()
-                await asyncio.sleep(0.2)
-                await asyncio.wait({run_end}, timeout=rng.uniform(0, _BACKUP_PAUSE_S))
+            await asyncio.wait({backups, run_end}, return_when=asyncio.FIRST_COMPLETED)
+            if backups.done():
+                backups.result()
         finally:
-            for task in filter(None, (backup, run_end)):
-                task.cancel()
+            backups.cancel()
+            run_end.cancel()
             # Its writes would keep the log growing.
             coordinator.kill()
+
+    async def _back_up(self, coordinator: Daemon) -> None:
+        """Back up the newest ledger again and again. Restore each snapshot, and check it."""
+        async for _ in self._world.turns(self._world.random("backups"), _BACKUP_PAUSE_S):
+            if not coordinator.running:
+                # It ends if a fault hides the cluster during its start.
+                self._world.recorder.note(f"the coordinator has ended: {coordinator.tail(1)}")
+                coordinator.start()
+            # A snapshot without payments would prove nothing.
+            if (ledger := self._ledgers[-1]).list_acknowledged():
+                await self._check_new_snapshot(ledger)
 
     async def _check_new_snapshot(self, ledger: Ledger) -> None:
         recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
@@ -168,6 +169,7 @@ class PaymentWorkload:
             return
         state = await asyncio.to_thread(self._restore_ledger, job.snapshot_id, ledger.database)
         ledger.check(f"snapshot {job.snapshot_id}", state, acknowledged)
+        recorder.note(f"snapshot {job.snapshot_id} is checked: {len(state) - ACCOUNTS} payments")
         recorder.count("snapshot", "ok")
 
     def _restore_ledger(self, snapshot_id: str, database: str) -> LedgerState:

@@ -347,3 +347,13 @@ def test_only_begin_and_let_start_a_script() -> None:
     assert not is_script("insert into V set a = 1; delete vertex V")
     # Otherwise the first line would run without its condition.
     assert len(list(split_script("update V set a = 1\nreturn after\nwhere b = 2"))) == 1
+
+
+@pytest.mark.parametrize("value", ["nothing(1)", "name.nothing()", "abs(1, 2)", "count(*)"])
+def test_a_wrong_call_is_refused_before_anything_runs(bank: FailingDatabase, value: str) -> None:
+    update = f"update Account set x = {value} where name = 'Eve'"
+    with pytest.raises((StatementNotSupported, UnfitValue)):
+        bank.run(update)
+    with pytest.raises((StatementNotSupported, UnfitValue)):
+        run(bank, f"let eve = create vertex Account set name = 'Eve'; {update}")
+    assert bank.writes == 0
