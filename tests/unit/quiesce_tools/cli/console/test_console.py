@@ -339,7 +339,7 @@ def test_splitting_preserves_script_text(script: str) -> None:
     [
         ("", True),
         ("SELECT 1", True),
-        ("SELECT", True),
+        ("SELECT", False),
         ("SELECT FROM", False),
         ("SELECT FROM;", True),
         ("INSERT INTO x", False),
