@@ -15,6 +15,7 @@ from quiesce.sql.conversion import (
     ValueType,
     get_type,
     is_collection,
+    list_items,
     to_hashable,
     to_text,
     unwrap_column,
@@ -269,7 +270,14 @@ def _is_list_position(container: Any, key: Any) -> bool:
 
 
 def _unwrap_subquery(rows: list[Any], declared: PropertyDefinition | None) -> Any:
-    """Return the value of a subquery for a property of one value: its only row, or null."""
+    """Return the value of a subquery for a property. For a property of one value, it is the only row, or null."""
+    if declared is not None and is_collection(build_empty_collection(declared)):
+        # A column of collections gives their items.
+        items: list[Any] = []
+        for row in rows:
+            column = unwrap_column(row)
+            items += list_items(column) if is_collection(column) else [row]
+        return items
     if declared is None or declared.type.upper() not in (*SCALAR_TYPES, "EMBEDDED"):
         return rows
     if len(rows) > 1:

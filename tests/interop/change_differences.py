@@ -15,6 +15,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import SCALAR_TYPES, get_type, is_collection, is_number, to_hashable
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.syntax import (
+    CONDITIONS,
     Arithmetic,
     Assignment,
     ClassTarget,
@@ -50,10 +51,11 @@ ITEM_TYPES = "`SET map.key = …` and `SET list[0] = …` on a property with a l
 PATH_INCREMENTS = "`+=` and `-=` on a path, such as `map.key`"
 REPEATED_ITEMS = "`REMOVE list = [a, b]`"
 REMOVED_DOCUMENTS = "REMOVE of a document, a number or a row of columns from a collection"
+FILTERED_SETS = "`REMOVE links[condition]` on a LINKSET"
 GRAPH_VALUES = "`SET links = out()`, and other functions that follow edges"
 CHANGE_DIFFERENCES = (
     OWN_CHANGES, NEW_RECORDS, SINGLE_ITEMS, ITEM_TYPES, PATH_INCREMENTS, REPEATED_ITEMS, REMOVED_DOCUMENTS,
-    GRAPH_VALUES,
+    FILTERED_SETS, GRAPH_VALUES,
 )  # fmt: skip
 
 
@@ -61,16 +63,22 @@ def find_change_differences(statement: Any, run_select: RunSelect, catalog: Cata
     """Return the documented differences that can change what a statement stores."""
     differences = find_known_differences(statement, run_select)
     for assignment in _list_assignments(statement):
-        field = next(part for part in walk_expression(assignment.path) if isinstance(part, Field))
-        declared = catalog.find_property(_find_class_name(statement), field.name) or PropertyDefinition()
+        name = _get_root_name(assignment.path)
+        declared = catalog.find_property(_find_class_name(statement), name) or PropertyDefinition()
         differences.update(_inspect_assignment(assignment, declared, run_select))
     for node in walk_syntax_tree(statement):
         for path, expression in node.removals if isinstance(node, RemoveFields) else ():
             for container, value in _evaluate_on_records(run_select, path, expression) if expression else ():
                 differences.update(_inspect_removal(container, value))
+            if isinstance(path, Subscript) and path.base == Field("peers") and isinstance(path.key, CONDITIONS):
+                differences.add(FILTERED_SETS)
     if _may_read_own_changes(statement):
         differences.add(OWN_CHANGES)
     return differences
+
+
+def _get_root_name(path: Expression) -> str:
+    return next(part.name for part in walk_expression(path) if isinstance(part, Field))
 
 
 def _evaluate_on_records(run_select: RunSelect, *expressions: Expression) -> list[list[Any]]:
@@ -165,13 +173,11 @@ def _may_read_own_changes(statement: Any) -> bool:
     if not isinstance(statement, Update | Delete):
         return False
     changed_names = {
-        part.name
+        _get_root_name(path)
         for node in walk_syntax_tree(statement)
         for path in (
             [node.path] if isinstance(node, Assignment) else [path for path, _ in getattr(node, "removals", ())]
         )
-        for part in walk_expression(path)
-        if isinstance(part, Field)
     } | {assignment.path.name for assignment in _list_assignments(statement) if isinstance(assignment.path, Field)}
     changes_all = isinstance(statement, Delete) or any(isinstance(node, ReplaceContent) for node in statement.changes)
     for node in walk_syntax_tree((statement.where, getattr(statement, "changes", ()))):

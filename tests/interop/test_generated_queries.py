@@ -29,7 +29,7 @@ FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much.
-MAX_EXCUSED_SHARE = 0.15
+MAX_EXCUSED_SHARE = 0.1
 
 
 def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:

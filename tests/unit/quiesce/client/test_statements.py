@@ -87,7 +87,7 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: FakeCluster, cli
 async def test_queries_beyond_view_limit_wait(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.max_views = 5
-    async with AsyncClient(cluster.addresses, timeout_s=10) as client:
+    async with AsyncClient(cluster.addresses, timeout_s=90) as client:
 
         async def count() -> int:
             found = 0

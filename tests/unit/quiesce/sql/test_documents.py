@@ -54,6 +54,7 @@ def memory() -> MemoryDatabase:
         ("set copy = links, links[0] = null", "copy", [FIRST, SECOND]),
         ("set lk = (select from A where k = 2)", "lk", SECOND),
         ("set lk = (select from A where k = 3)", "lk", None),
+        ("set labels = (select tags from W)", "labels", {"a", "b"}),
         ("set i = (select count(*) from A)", "i", 2),
         ("set ads = [{'zip': '12'}]", "ads", [Document({"@class": "Address", "city": "Rome", "zip": Long(12)})]),
         ("set ads[0] = {}, ads[0].zip = '3'", "ads", [Document({"@class": "Address", "city": "Rome", "zip": Long(3)})]),
