@@ -105,7 +105,8 @@ def _cast_to_datetime(now: datetime, value: Any) -> Any:
     except InvalidTimeText:
         return _cast(value, ValueType.DATETIME)
     except ValueError:
-        return None
+        # A number that is too large for a time is refused.
+        return _cast(value, ValueType.DATETIME) if is_number(value) else None
 
 
 def _list_keys(value: Any) -> Any:

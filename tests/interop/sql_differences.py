@@ -21,10 +21,12 @@ from quiesce.sql.functions import is_aggregate
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import (
+    CONDITIONS,
     Arithmetic,
     Between,
     ClassTarget,
     Comparison,
+    ContainsWhere,
     Field,
     FunctionCall,
     IsDefined,
@@ -62,10 +64,11 @@ NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
 BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
 GRAPH_OPERANDS = "`out()` and the like before IN"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
+LOADED_LINKS = "a link of a linked record, after CONTAINS or compared with a text"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
-    NULL_CHAINS, GRAPH_OPERANDS,
+    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS,
 )  # fmt: skip
 
 _SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
@@ -85,6 +88,7 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         if isinstance(node, Select) and node.order_by and node.projections == (Projection(Field("@this")),)
     }
     has_star = any(node == Projection(Star()) for node in _walk(statement))
+    item_operands = [operand for condition in _list_item_conditions(statement) for operand in _walk(condition)]
     for operator, operands in _list_operations(statement):
         if operator == "INSTANCEOF" and has_star:
             differences.add(DEFINED_PATHS)
@@ -96,6 +100,14 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         differences.update(_inspect_syntax(operator, operands))
         for values in rows:
             differences.update(_inspect_values(operator, values))
+        if (
+            operator in (*_SINGLE, *_MEMBERSHIP)
+            and (isinstance(operands[1], MemberAccess) or operands[1] in item_operands)
+            and any(
+                isinstance(right, RID) and (operator == "CONTAINS" or isinstance(left, str)) for left, right in rows
+            )
+        ):
+            differences.add(LOADED_LINKS)
         if operator in (*_AGGREGATES, "GROUP", "ORDER"):
             differences.update(_inspect_column(operator, [values[0] for values in rows]))
     return differences
@@ -108,6 +120,15 @@ def _walk(node: Any) -> Iterator[Any]:
     if type(node) is tuple:
         for child in node:
             yield from _walk(child)
+
+
+def _list_item_conditions(statement: Any) -> Iterator[Any]:
+    """Yield the conditions that test the items of a collection."""
+    for node in _walk(statement):
+        if isinstance(node, ContainsWhere):
+            yield node.condition
+        elif isinstance(node, Subscript) and isinstance(node.key, CONDITIONS):
+            yield node.key
 
 
 def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:

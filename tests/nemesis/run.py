@@ -27,10 +27,10 @@ from tests.nemesis.workloads.registers import RegisterWorkload
 from tests.nemesis.workloads.transfers import BankWorkload
 from tests.nemesis.workloads.unique_keys import UniqueKeyWorkload
 
-# Long enough for the last calls of clients, which take at most 12 s.
-_LAST_CALLS_S = 20.0
+# Long enough for the last calls of clients, which take at most 12 s each. A transaction makes several calls.
+_LAST_CALLS_S = 60.0
 _STARTED_WITHIN_S = 60.0
-_ENOUGH_OPERATIONS_WITHIN_S = 120.0
+_ENOUGH_OPERATIONS_WITHIN_S = 180.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -147,6 +147,7 @@ def test_rows_keep_their_record(samples: MemoryDatabase) -> None:
         "select from T where s matches '\\d'",
         "select s.left('x') from T",
         "select 3000000000.asInteger()",
+        "select 1e300.asDateTime()",
     ],
 )
 def test_form_without_a_meaning_is_refused(samples: MemoryDatabase, text: str) -> None:
