@@ -7,6 +7,7 @@ thread. Either way its reads run in the client's event loop. All reads of a quer
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
@@ -42,6 +43,8 @@ _OPERATION = "the query"
 # The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
+# A cancelled statement stops at its next read. If it only computes, it is interrupted after this time.
+_CANCEL_GRACE_S = 1.0
 Result = TypeVar("Result")
 
 
@@ -63,6 +66,9 @@ class StatementClient(Protocol):
 
     async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema of a database, or none."""
+
+    async def database(self, name: str) -> Database:
+        """Return the definition of a database."""
 
     async def _open_view(self, database: str) -> NodeView: ...
 
@@ -121,6 +127,8 @@ class StatementThread:
         self._lock = threading.Lock()
         self._running: Future[Any] | None = None
         self._cancelled = False
+        # The thread, while it runs a step.
+        self._thread_id: int | None = None
 
     async def run_statement(self, execute: Callable[[], Result]) -> Result:
         """Run a whole statement, and return its result."""
@@ -147,15 +155,34 @@ class StatementThread:
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
-            return await self._loop.run_in_executor(self._executor, function)
+            return await self._loop.run_in_executor(self._executor, self._run_step, function)
         except asyncio.CancelledError:
             with self._lock:
                 self._cancelled = True
                 if self._running is not None:
                     self._running.cancel()
+            self._loop.call_later(_CANCEL_GRACE_S, self._interrupt_step)
             raise
 
+    def _interrupt_step(self) -> None:
+        """End a step that still runs. A short query can compute for years on records that it has already read."""
+        with self._lock:
+            if self._thread_id is not None:
+                _set_async_exception(self._thread_id, asyncio.CancelledError)
+                self._thread_id = None
+
     # --- called by the thread
+
+    def _run_step(self, function: Callable[[], Result]) -> Result:
+        self._thread_id = threading.get_ident()
+        try:
+            return function()
+        finally:
+            with self._lock:
+                if self._cancelled:
+                    # An interruption that has not arrived yet must not hit the next work of the pool.
+                    _set_async_exception(threading.get_ident(), None)
+                self._thread_id = None
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop of the client, and wait for its result."""
@@ -173,6 +200,11 @@ class StatementThread:
             coroutine.close()
         else:
             asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+
+def _set_async_exception(thread_id: int, error_type: type[BaseException] | None) -> None:
+    """Make a thread raise an exception at its next instruction. None withdraws the exception."""
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), error_type and ctypes.py_object(error_type))
 
 
 def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
@@ -210,6 +242,10 @@ class ClientDatabase:
             self._open_views.discard(node_view)
             self._view_error = node_view.end_error or self._view_error
             self._loop.start(node_view.close())
+
+    def fetch_database_id(self) -> int:
+        """Return the id of the database that has the name now."""
+        return self._loop.run(self._client.database(self._name)).id
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""

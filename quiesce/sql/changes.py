@@ -31,7 +31,7 @@ from quiesce.sql.evaluation import EvaluationContext, compile_condition, compile
 from quiesce.sql.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
 from quiesce.sql.link_cache import fetch_records
 from quiesce.sql.planner import plan_target
-from quiesce.sql.queries import QueryExecutor
+from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
@@ -122,6 +122,8 @@ class _BatchPlan(NamedTuple):
     writes: list[RecordWrite]
     # If it is not 0, the batch is one vertex. The writes delete so many of its edges, and it needs more writes.
     detached_edges: int = 0
+    # Records of the batch that wait for the next write, because the new documents of the others have filled this one.
+    deferred_rids: frozenset[RID] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +242,14 @@ class WriteExecutor:
                     raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
                 return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
 
-            return _BatchPlan([write for _, write in reader.queries.links.compute_for_each([records], build_write)])
+            writes: list[RecordWrite] = []
+            size_bytes = 0
+            for _, write in reader.queries.links.compute_for_each([records], build_write):
+                writes.append(write)
+                size_bytes += len(write.body or b"")
+                if size_bytes >= BATCH_BYTES:
+                    break
+            return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
 
         return self._write_in_batches(_BatchedStatement(statement, plan_batch))
 
@@ -306,7 +315,7 @@ class WriteExecutor:
 
     def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
         """Change the records of a batch that still match, and return their number."""
-        retry, is_vertex_detached = 0, False
+        count, retry, is_vertex_detached = 0, 0, False
         while True:
             # Earlier writes of the statement may have changed the vertices of this batch.
             if retry or (batched.changes_neighbors and self._progress.batches):
@@ -317,7 +326,7 @@ class WriteExecutor:
             else:
                 records, plan = batch, batched.plan_batch(batch, reader)
             if not plan.writes:
-                return 0
+                return count
             try:
                 written = self._database.write_records(plan.writes)
             except CONFLICTS:
@@ -326,15 +335,20 @@ class WriteExecutor:
                 back_off_after_conflict(retry)
                 retry += 1
                 continue
-            self._progress.applied += plan.detached_edges or len(records)
+            changed_count = len(records) - len(plan.deferred_rids)
+            self._progress.applied += plan.detached_edges or changed_count
             self._progress.batches += 1
             if batched.changes_neighbors:
                 for write, (rid, version) in zip(plan.writes, written, strict=True):
                     if write.body is not None:
                         self._own_versions[rid] += version - write.version
-            if not plan.detached_edges:
-                return len(records)
-            is_vertex_detached = True
+            if plan.detached_edges:
+                is_vertex_detached = True
+                continue
+            count += changed_count
+            batch, retry = [record for record in batch if record.rid in plan.deferred_rids], 0
+            if not batch:
+                return count
 
     def _recheck_batch(
         self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, must_match: bool
@@ -377,7 +391,9 @@ def _build_edges(statement: CreateEdge, view: DatabaseView) -> list[RecordRow]:
         return RecordRow(allocate_temporary_id(cluster), 0, Document({"@class": class_name, **ends} | fields | ends))
 
     pairs = [{"out": source, "in": destination} for source in sources for destination in destinations]
-    return [edge for _, edge in queries.links.compute_for_each([pairs], build_edge)]
+    return MemoryLimits().collect_rows(
+        queries.add_computed_size(edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
+    )
 
 
 def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:

@@ -96,6 +96,26 @@ class InvalidTimeText(ValueError):
     """A text begins with a date, but is not a valid time. OrientDB would guess one."""
 
 
+class RoundedDouble(float):
+    """A DOUBLE from a text with more digits than it can hold. As a DECIMAL, it has all digits of `text`."""
+
+    __slots__ = ("text",)
+    text: str
+
+    def __neg__(self) -> float:
+        return parse_double(str(Decimal(self.text).copy_negate()))
+
+
+def parse_double(text: str) -> float:
+    """Return the DOUBLE that a number spells. It is a RoundedDouble if it lacks some of the digits."""
+    double = float(text)
+    if not double or not math.isfinite(double) or Decimal(repr(double)) == Decimal(text):
+        return double
+    rounded = RoundedDouble(double)
+    rounded.text = text
+    return rounded
+
+
 def get_type(value: Any) -> ValueType:
     """Return the type of a value. An integer that is too large for its type counts as a LONG or a DECIMAL."""
     value_type = _TYPES_BY_CLASS.get(type(value))
@@ -171,6 +191,8 @@ def _convert_number(number: Any, target: ValueType, _: tzinfo) -> Any:
             raise OverflowError
         return integer_class(number)
     if target is ValueType.DECIMAL:
+        if isinstance(number, RoundedDouble):
+            return Decimal(number.text)
         if isinstance(number, float) and not math.isfinite(number):
             raise OverflowError
         # By its printed digits: the FLOAT 0.1 is the DECIMAL 0.1, and not 0.100000001490116…

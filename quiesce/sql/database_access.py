@@ -56,6 +56,9 @@ class DatabaseAccess(Protocol):
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none, and return the new definition."""
 
+    def fetch_database_id(self) -> int:
+        """Return the id of the database that has the name now."""
+
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error, for example because its node has failed.
 

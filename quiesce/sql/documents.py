@@ -32,7 +32,6 @@ from quiesce.sql.syntax import (
     Expression,
     Field,
     Increment,
-    Literal,
     MemberAccess,
     MergeContent,
     RemoveFields,
@@ -135,7 +134,7 @@ class _DocumentEditor:
         self._converter = PropertyConverter(context)
 
     def _evaluate(self, expression: Expression) -> Any:
-        return compile_expression(expression, self._context)(self._row)
+        return self._context.links.count_value(compile_expression(expression, self._context)(self._row))
 
     def evaluate_content(self, content: Expression) -> dict[str, Any]:
         """Return the fields of CONTENT or MERGE, with the types of their properties."""
@@ -157,8 +156,6 @@ class _DocumentEditor:
                 return None, name
             case MemberAccess(base, name):
                 return base, name
-            case Subscript(base, Arithmetic("-", Literal(), _)):
-                raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
             case Subscript(base, key) if not isinstance(key, CONDITIONS):
                 return base, self._evaluate(key)
         raise StatementNotSupported(what=f"A change of `{format_expression(path)[:100]}`", instead="")
@@ -179,20 +176,24 @@ class _DocumentEditor:
 
     # --- SET
 
+    def _evaluate_assigned_value(self, assignment: Assignment) -> Any:
+        path, expression = assignment.path, assignment.value
+        if assignment.operator != "=":
+            expression = Arithmetic(assignment.operator[0], path, expression)
+        is_compound = isinstance(expression, Arithmetic) and expression.operator != "||" and expression.left == path
+        if is_compound and is_multi_value(self._evaluate(path)):
+            # OrientDB would replace the collection by a text or by null.
+            raise UnfitValue(
+                detail=f"`{format_expression(path)[:100]}` is a collection: add items with `||`, and remove them with "
+                "REMOVE"
+            )
+        return self._evaluate(expression)
+
     def assign(self, assignment: Assignment) -> None:
         """Apply one assignment."""
         path = assignment.path
         base, key = self._split_path(path)
-        if assignment.operator == "=":
-            value = self._evaluate(assignment.value)
-        else:
-            if is_multi_value(self._evaluate(path)):
-                # OrientDB would join the two as texts.
-                raise UnfitValue(
-                    detail=f"`{format_expression(path)[:100]}` is a collection: add items with `||`, and remove them "
-                    "with REMOVE"
-                )
-            value = self._evaluate(Arithmetic(assignment.operator[0], path, assignment.value))
+        value = self._evaluate_assigned_value(assignment)
         container, declared = self._resolve_path(base)
         if container is None and isinstance(base, Field):
             # As in OrientDB: the property says which collection to create. Without one, `name[key]` creates a map.

@@ -84,13 +84,14 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     Raises:
         StatementNotSupported: the expression uses an unknown function, method or variable. The error names it.
     """
+    count_value = context.links.count_value
     match expression:
         case Literal(value):
             constant = localize_times(value, context.catalog.time_zone)
             return lambda _: constant
         case ListLiteral(items):
             evaluators = [compile_expression(item, context) for item in items]
-            return lambda row: [evaluate(row) for evaluate in evaluators]
+            return lambda row: [count_value(evaluate(row)) for evaluate in evaluators]
         case MapLiteral(entries):
             return _compile_map(entries, context)
         case Field(name):
@@ -107,7 +108,7 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
         case Arithmetic(operator, left, right):
             compile_operand = compile_expression if operator == "||" else _compile_single_value
             evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
-            return lambda row: apply_arithmetic(operator, evaluate_left(row), evaluate_right(row))
+            return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
         case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
             return lambda _: _SMALLEST_INTEGERS[magnitude]
         case Negative(operand):
@@ -127,7 +128,17 @@ def compile_condition(condition: Expression | None, context: EvaluationContext) 
     if condition is None:
         return lambda _: True
     evaluate = compile_expression(condition, context)
-    return lambda row: evaluate(row) is True
+    if isinstance(condition, CONDITIONS):
+        return evaluate
+
+    def test_value(row: Row) -> bool:
+        value = evaluate(row)
+        # Otherwise `NOT name` would match every row.
+        if not isinstance(value, bool | None):
+            raise UnfitValue(detail=f"a condition must be true or false, not `{to_text(value)[:100]}`: compare it")
+        return value is True
+
+    return test_value
 
 
 # --- values
@@ -151,7 +162,7 @@ def _compile_map(entries: tuple[tuple[str, Expression], ...], context: Evaluatio
     map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
     ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
     evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
-    return lambda row: map_type((key, evaluate(row)) for key, evaluate in evaluators)
+    return lambda row: map_type((key, context.links.count_value(evaluate(row))) for key, evaluate in evaluators)
 
 
 def _compile_field(name: str) -> Evaluator:
@@ -172,7 +183,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     if is_collection(value):
         items = list_items(value)
         context.links.get_all(item for item in items if isinstance(item, RID))
-        return [get_member(item, name, context) for item in items]
+        return [context.links.count_value(get_member(item, name, context)) for item in items]
     return None
 
 
@@ -192,8 +203,6 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
             ]
 
         return filter_items
-    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
-        raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
     evaluate_key = _compile_single_value(key, context)
 
     def get_item(row: Row) -> Any:
@@ -237,10 +246,12 @@ def _compile_call(
 
         return follow_edges
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
-    call, inputs = function.call, [*base, *evaluators]
+    call, count_value = function.call, context.links.count_value
     if function.takes_now:
         call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
-    return lambda row: call(*[evaluate(row) for evaluate in inputs])
+    return lambda row: count_value(
+        call(*[evaluate(row) for evaluate in base], *[count_value(evaluate(row)) for evaluate in evaluators])
+    )
 
 
 def _get_current_record(row: Row) -> Any:

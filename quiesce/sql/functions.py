@@ -13,7 +13,7 @@ from decimal import Decimal
 from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
-from quiesce.records import EmbeddedSet, Long
+from quiesce.records import EmbeddedSet, Float, Long
 from quiesce.sql.conversion import (
     JAVA_WHITESPACE,
     TIME_TYPES,
@@ -28,6 +28,7 @@ from quiesce.sql.conversion import (
     to_java_text,
     to_text,
 )
+from quiesce.sql.link_cache import check_computed_size
 from quiesce.sql.operators import apply_arithmetic, compute_average
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
@@ -79,6 +80,11 @@ def _make_text_method(function: Callable[..., Any], *parameter_types: ValueType,
         return function(to_java_text(value), *converted)
 
     return BuiltinFunction(call, range(len(parameter_types) - optional, len(parameter_types) + 1))
+
+
+def _replace_text(text: str, old: str, new: str) -> str:
+    check_computed_size(text.count(old) * (len(new) - len(old)))
+    return text.replace(old, new)
 
 
 def _join_texts(value: Any, *parts: Any) -> Any:
@@ -137,7 +143,7 @@ METHODS: dict[str, BuiltinFunction] = {
     "indexof": _make_text_method(
         lambda text, part, begin=0: text.find(part, min(max(0, begin), len(text))), _STRING, _INTEGER, optional=1
     ),
-    "replace": _make_text_method(str.replace, _STRING, _STRING),
+    "replace": _make_text_method(_replace_text, _STRING, _STRING),
     "append": BuiltinFunction(_append_texts, range(1, 100)),
     "prefix": BuiltinFunction(
         lambda value, prefix: value if prefix is None else _join_texts(value, prefix, value), range(1, 2)
@@ -175,7 +181,7 @@ def _compute_absolute_value(value: Any) -> Any:
         raise UnfitValue(detail=f"abs() of `{to_text(value)[:100]}`, which is not a number")
     if get_type(value) is ValueType.DECIMAL:
         return convert(value, ValueType.DECIMAL).copy_abs()
-    return type(value)(abs(value)) if isinstance(value, float) else _cast(abs(value), get_type(value))
+    return Float(abs(value)) if isinstance(value, Float) else _cast(abs(value), get_type(value))
 
 
 def _format_now(now: datetime, *pattern_and_zone: Any) -> Any:
@@ -348,21 +354,23 @@ class AggregateExtractor:
 def group_rows(
     rows: Iterable[tuple[Row, tuple[list[Any], list[Any]]]],
     aggregate_columns: list[tuple[str, str]],
-    check_group_count: Callable[[int], None],
+    check_memory: Callable[[int, int], None],
 ) -> Iterator[RowGroup]:
     """Yield the groups in the order of their first rows.
 
     Args:
         rows: each row, with the values to group it by and the values for its aggregates.
         aggregate_columns: the name of each aggregate, and the internal name of its result.
-        check_group_count: called with the number of groups each time a group is added.
+        check_memory: called with the number of groups and the bytes of their first rows, each time a group is added.
     """
     groups: dict[Any, tuple[Row, list[Aggregate]]] = {}
+    size_bytes = 0
     for row, (keys, values) in rows:
         key = tuple(map(to_hashable, keys))
         group = groups.get(key)
         if group is None:
-            check_group_count(len(groups) + 1)
+            size_bytes += row.size
+            check_memory(len(groups) + 1, size_bytes)
             group = groups[key] = row, [Aggregate(name) for name, _ in aggregate_columns]
         for aggregate, value in zip(group[1], values, strict=True):
             aggregate.add(value)

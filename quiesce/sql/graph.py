@@ -15,7 +15,7 @@ from quiesce.errors import UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection
-from quiesce.sql.link_cache import Fetch, LinkCache, fetch_records
+from quiesce.sql.link_cache import ITEM_BYTES, Fetch, LinkCache, check_computed_size, fetch_records
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow
 from quiesce.unicode import to_lower_case
@@ -68,6 +68,7 @@ def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
             for direction in directions:
                 for name in find_edge_fields(vertex.document, direction, labels, catalog):
                     edge_rids.extend(link for link in _list_links(vertex.document[name]) if link is not None)
+            check_computed_size(ITEM_BYTES * len(edge_rids))
         return edge_rids
 
     return find_edges
@@ -81,6 +82,7 @@ def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
                 opposite = "in" if direction == "out" else "out"
                 for name in find_edge_fields(vertex.document, direction, labels, catalog):
                     neighbor_rids.extend(_find_opposite_vertices(_list_links(vertex.document[name]), opposite, links))
+            check_computed_size(ITEM_BYTES * len(neighbor_rids))
         return neighbor_rids
 
     return find_neighbors

@@ -72,7 +72,7 @@ def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
 def negate_number(value: Any) -> Any:
     """Return the value with the opposite sign, or null if it is not a number."""
     if isinstance(value, float):
-        return type(value)(-value)
+        return Float(-value) if isinstance(value, Float) else -value
     return _apply_to_numbers("-", 0, value) if is_number(value) else None
 
 

@@ -163,10 +163,6 @@ def _parse_with_parameters(text: str, line: int, column: int, parameters: Parame
         statement: Statement = build_syntax_tree(tree, SyntaxBuilder(parameters))
     except UnexpectedInput as error:
         raise _translate_syntax_error(error, text, line, column) from None
-    except RecursionError:
-        raise InvalidStatement(
-            line=1, column=1, found="an expression", expected="one that is nested less deeply"
-        ) from None
     return statement
 
 
@@ -290,7 +286,7 @@ def split_script(script: str) -> Iterator[ScriptStatement]:
             text.append(token[0])
         elif token["end"] is not None or (
             token["line"] is not None
-            and _ends_at_line_break("".join(text), script[token.end() : token.end() + _LOOKAHEAD_CHARACTERS])
+            and _ends_at_line_break(text, script[token.end() : token.end() + _LOOKAHEAD_CHARACTERS])
         ):
             yield from _trim_statement("".join(text), line, column)
             line, column = _advance_position("".join(text) + token[0], line, column)
@@ -303,11 +299,12 @@ def split_script(script: str) -> Iterator[ScriptStatement]:
     yield from _trim_statement("".join(text), line, column)
 
 
-def _ends_at_line_break(text: str, rest: str) -> bool:
-    if not text.strip():
-        return False
+def _ends_at_line_break(parts: list[str], rest: str) -> bool:
     word = None if _RETURN_CLAUSE.match(rest) else _FIRST_WORD.match(rest)
-    return word is not None and word[1].upper() in STATEMENT_KEYWORDS and not is_incomplete_statement(text)
+    if word is None or word[1].upper() not in STATEMENT_KEYWORDS:
+        return False
+    text = "".join(parts)
+    return bool(text.strip()) and not is_incomplete_statement(text)
 
 
 def _advance_position(text: str, line: int, column: int) -> tuple[int, int]:

@@ -12,7 +12,16 @@ from typing import Any
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.conversion import SCALAR_TYPES, ValueType, convert, is_collection, list_items, to_rid, to_text
+from quiesce.sql.conversion import (
+    SCALAR_TYPES,
+    RoundedDouble,
+    ValueType,
+    convert,
+    is_collection,
+    list_items,
+    to_rid,
+    to_text,
+)
 from quiesce.sql.evaluation import EvaluationContext, compile_expression
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
@@ -110,7 +119,7 @@ class PropertyConverter:
         if type_name == "EMBEDDED":
             fields = _require_map(value)
             return self._copy_document(fields, fields.get("@class") or linked_class or None)
-        if type_name not in SCALAR_TYPES:
+        if type_name not in SCALAR_TYPES or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
             return self._copy_value(value)
         zone = self._catalog.time_zone
         converted = convert(value, ValueType(type_name), zone)
@@ -120,6 +129,8 @@ class PropertyConverter:
         )
 
     def _copy_value(self, value: Any) -> Any:
+        if isinstance(value, RoundedDouble):
+            return float(value)
         if isinstance(value, Document):
             return self._copy_document(value, value.class_name)
         if isinstance(value, dict):

@@ -52,6 +52,7 @@ from quiesce.sql.values import make_sort_key
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
+SizedRow = TypeVar("SizedRow", bound=Row)
 # A row of the result, and its sort keys.
 KeyedRow: TypeAlias = tuple[Row, list[Any]]
 CHUNK_ROWS = 250
@@ -86,9 +87,9 @@ class MemoryLimits:
                 remedy="add a LIMIT or a narrower WHERE",
             )
 
-    def collect_rows(self, rows: Iterable[Row]) -> list[Row]:
+    def collect_rows(self, rows: Iterable[SizedRow]) -> list[SizedRow]:
         """Return rows as a list. Raises StatementTooLarge."""
-        buffered_rows: list[Row] = []
+        buffered_rows: list[SizedRow] = []
         size_bytes = 0
         for row in rows:
             buffered_rows.append(row)
@@ -130,7 +131,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
                 if isinstance(row, RecordRow):
                     values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
-                values[name] = evaluate(row)
+                values[name] = context.links.count_value(evaluate(row))
         return ComputedRow(values, row.size)
 
     return project_row
@@ -192,14 +193,16 @@ class QueryExecutor:
         self._view = view
         self._catalog = view.catalog
         self._limits = limits or MemoryLimits()
+        self._subquery_bytes = 0
         self.links = LinkCache(view.get, view.catalog.time_zone)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
-        subquery_rows = {
-            select: self._limits.collect_rows(self.execute_plan(plan_query(select, self._catalog)))
-            for select in find_subqueries(node)
-        }
+        subquery_rows = {}
+        for select in find_subqueries(node):
+            rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
+            self._subquery_bytes += sum(row.size for row in rows)
+            self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._catalog, subquery_rows)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
@@ -301,7 +304,7 @@ class QueryExecutor:
             may_descend = self._can_reach_depth(target, depth + 1, context)
             frontier: dict[RID, None] = {}
             for batch in level:
-                new_rows = {row.rid: row for row in batch if isinstance(row, RecordRow) and row.rid not in visited}
+                new_rows = {row.rid: row for row in map(_require_traversable, batch) if row.rid not in visited}
                 rows = [
                     row for row, matches in self.links.compute_for_each([list(new_rows.values())], predicate) if matches
                 ]
@@ -362,10 +365,16 @@ class QueryExecutor:
         for _, expanded_rows in self.links.compute_for_each(rows, expand_row):
             yield expanded_rows
 
+    def add_computed_size(self, row: SizedRow) -> SizedRow:
+        """Return a row whose size is at least that of the values that were last computed."""
+        return replace(row, size=self.links.computed_bytes) if self.links.computed_bytes > row.size else row  # type: ignore[type-var]
+
     def _value_to_row(self, value: Any) -> Row | None:
         if isinstance(value, RID):
             return self.links.get(value)
-        return ComputedRow(dict(value) if isinstance(value, Document) else {"value": value})
+        size_before = self.links.computed_bytes
+        columns = self.links.count_value(dict(value) if isinstance(value, Document) else {"value": value})
+        return ComputedRow(columns, self.links.computed_bytes - size_before)
 
     def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
@@ -378,7 +387,8 @@ class QueryExecutor:
         ]
 
         def compute_result(row: Row) -> KeyedRow:
-            return project(row), [make_sort_key(order(row)) for order in orders]
+            result, keys = project(row), [make_sort_key(self.links.count_value(order(row))) for order in orders]
+            return self.add_computed_size(result), keys
 
         return (result for _, result in self.links.compute_for_each(rows, compute_result))
 
@@ -400,16 +410,19 @@ class QueryExecutor:
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
+        count_value = self.links.count_value
+
         def compute_keys_and_inputs(row: Row) -> tuple[list[Any], list[Any]]:
-            return [key(row) for key in keys], [evaluate(row) for evaluate in input_evaluators]
+            return [count_value(key(row)) for key in keys], [evaluate(row) for evaluate in input_evaluators]
 
         def compute_result(group: Row) -> KeyedRow:
-            values = {name: compute(group) for name, compute in results}
-            return ComputedRow(values), [make_sort_key(order(group)) for order in orders]
+            values = {name: count_value(compute(group)) for name, compute in results}
+            sort_keys = [make_sort_key(count_value(order(group))) for order in orders]
+            return ComputedRow(values, self.links.computed_bytes), sort_keys
 
-        groups = group_rows(
-            self.links.compute_for_each(rows, compute_keys_and_inputs), aggregate_columns, self._limits.check
-        )
+        inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
+        sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)
+        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check)
         empty = True
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False
@@ -423,6 +436,12 @@ class QueryExecutor:
 def _get_scan_position(record: Record) -> tuple[int, int]:
     """Return a key that sorts records as a scan does. The new records of a transaction come last."""
     return record.rid if record.rid.position >= 0 else (MAX_CLUSTER_ID + 1, record.rid.position)
+
+
+def _require_traversable(row: Row) -> RecordRow:
+    if not isinstance(row, RecordRow):
+        raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
+    return row
 
 
 def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:

@@ -34,7 +34,7 @@ from quiesce.sql.parser import Statement
 from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, back_off_after_conflict
-from quiesce.sql.rows import ComputedRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.schema_statements import (
     AlterCluster,
     AlterProperty,
@@ -303,11 +303,16 @@ class ScriptSession:
         if not self._replays_after_failure:
             # A transaction that was left open must not commit at any later time.
             staged.check_view_open()
+            staged.check_database_unreplaced()
         has_written = staged.commit()
         self.final_ids = staged.final_ids
         variables = self._variables.by_name
         variables.update({name: self._refresh_variable(variable) for name, variable in variables.items()})
-        created = [row for row in staged.refresh_value(transaction.created) if not is_allocated_id(row.rid)]
+        # The caller has these rows already, so they change in place.
+        for row, final in zip(transaction.created, staged.refresh_value(transaction.created), strict=True):
+            if isinstance(row, RecordRow):
+                row.rid, row.version, row.document = final.rid, final.version, final.document
+        created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
         return CommandResult(transaction.count, created, batches=int(has_written), rows=rows)
 

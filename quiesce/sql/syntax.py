@@ -6,7 +6,7 @@ Statements on the schema are in schema_statements.py, commands of the console in
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Any, TypeAlias, TypeVar, cast
 
@@ -39,10 +39,25 @@ class Comparator(StrEnum):
 class Literal:
     """A number, a text, true, false, null or a record id, or any value of a parameter."""
 
-    # A list or a dict has no hash.
-    value: Any = field(hash=False)
+    value: Any
     # The parameter in the text of the statement, such as `:name`.
     parameter: str = ""
+
+    def __hash__(self) -> int:
+        # A list or a dict has no hash.
+        return hash(self.parameter)
+
+    def __eq__(self, other: object) -> bool:
+        # Equal subqueries and aggregates are computed once. In Python, 1, 1.0 and true would be equal.
+        return (
+            isinstance(other, Literal)
+            and self.parameter == other.parameter
+            and (self.value is other.value or _are_identical(self.value, other.value))
+        )
+
+
+def _are_identical(left: Any, right: Any) -> bool:
+    return type(left) is type(right) and repr(left) == repr(right)
 
 
 @dataclass(frozen=True, slots=True)

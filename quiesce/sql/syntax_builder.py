@@ -12,6 +12,7 @@ from lark import ParseTree, Token
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
 from quiesce.records import RID, Long
+from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.console_statements import (
     Browse,
     Connect,
@@ -30,6 +31,7 @@ from quiesce.sql.console_statements import (
     TransferStatement,
     parse_database_address,
 )
+from quiesce.sql.conversion import RoundedDouble, parse_double
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import (
     AlterClass,
@@ -99,11 +101,12 @@ from quiesce.unicode import to_lower_case
 
 Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
 # More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
 _MAX_ROW_COUNT = 1 << 61
+# All later steps walk the tree by recursion, and must stay below Python's limit.
+_MAX_SYNTAX_DEPTH = 150
 _ATTRIBUTES = ("@rid", "@class", "@version", "@this")
 
 
@@ -183,7 +186,10 @@ def _unquote_string(text: str) -> str:
 
     unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
     # JSON writes a character above U+FFFF as two escapes.
-    return _SURROGATE_PAIR.sub(lambda pair: pair[0].encode("utf-16", "surrogatepass").decode("utf-16"), unescaped)
+    try:
+        return unescaped if unescaped.isascii() else unescaped.encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeDecodeError:
+        raise UnfitValue(detail="a text holds half of a surrogate pair, which is no character") from None
 
 
 def _parse_integer(text: str) -> int:
@@ -207,15 +213,23 @@ def _parse_row_count(number: Token | Expression) -> int:
     return min(number.value, _MAX_ROW_COUNT)
 
 
+def _parse_cluster_id(number: Token) -> int:
+    if (cluster_id := int(_parse_integer(number))) > MAX_CLUSTER_ID:
+        raise UnfitValue(detail=f"`{number[:100]}` is not the id of a record cluster: the largest is {MAX_CLUSTER_ID}")
+    return cluster_id
+
+
 def _parse_float(text: str) -> float:
     """Parse a number with a fraction.
 
     As in OrientDB it is a FLOAT if that prints the same digits, and otherwise a DOUBLE. A suffix `f` or `d` decides.
     """
-    double = float(text.rstrip("fFdD"))
+    double = parse_double(text.rstrip("fFdD"))
     single = to_float32(double)
     if text[-1] in "fFdD":
-        return single if text[-1] in "fF" else double
+        return single if text[-1] in "fF" else float(double)
+    if isinstance(double, RoundedDouble):
+        return double
     return single if math.isfinite(single) and float(single.format_shortest()) == double else double
 
 
@@ -226,14 +240,25 @@ def _check_attribute(token: Token) -> str:
     return name
 
 
-def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder) -> Any:
+def _build_subscript(_: Any, base: Expression, key: Expression) -> Subscript:
+    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
+        raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
+    return Subscript(base, key)
+
+
+def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
     """Return the syntax tree for a part of the parse tree. Children come first, from left to right.
 
     This does the same as lark's Transformer, in half the time.
     """
+    # Each expression is an OR of ANDs, mostly with one operand.
+    while not isinstance(node, Token) and len(node.children) == 1 and node.data in ("or_", "and_"):
+        node = node.children[0]
     if isinstance(node, Token):
         return node
-    return getattr(builder, node.data)(*[build_syntax_tree(child, builder) for child in node.children])
+    if depth > _MAX_SYNTAX_DEPTH:
+        raise InvalidStatement(line=1, column=1, found="an expression", expected="one that is nested less deeply")
+    return getattr(builder, node.data)(*[build_syntax_tree(child, builder, depth + 1) for child in node.children])
 
 
 class SyntaxBuilder:
@@ -306,7 +331,7 @@ class SyntaxBuilder:
         return ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
 
     def record_target(self, *rids: Token) -> RecordTarget:
-        return RecordTarget(tuple(map(RID.parse, rids)))
+        return RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
 
     def parameter_target(self, value: Expression) -> RecordTarget | ClassTarget:
         items = value.items if isinstance(value, ListLiteral) else (value,)
@@ -323,10 +348,9 @@ class SyntaxBuilder:
 
     field_path = Field
     member_path = MemberAccess
-    item_path = Subscript
+    item_path = _build_subscript
     assignments = _collect_children
     set_fields = SetFields
-    increment = Increment
     remove_fields = _make_sequence_rule(RemoveFields)
     merge = MergeContent
     content = ReplaceContent
@@ -352,6 +376,12 @@ class SyntaxBuilder:
         *operator, value = operator_and_value
         return Assignment(path, value, str(operator[0]) if operator else "=")
 
+    def increment(self, assignments: tuple[Assignment, ...]) -> Increment:
+        for assignment in assignments:
+            if assignment.operator != "=":
+                raise InvalidStatement(line=1, column=1, found=assignment.operator, expected="= after INCREMENT")
+        return Increment(assignments)
+
     def removal(self, path: Expression, value: Expression | None = None) -> tuple[Expression, Expression | None]:
         return path, value
 
@@ -374,9 +404,7 @@ class SyntaxBuilder:
     def insert(self, target: ClassTarget | ClusterTarget, *clauses: Clause) -> Insert:
         if isinstance(target, ClassTarget):
             return _build_node(Insert, Clause("class_name", target.name), *clauses)
-        return _build_node(
-            Insert, Clause("cluster", target.name), *(clause for clause in clauses if clause.field != "cluster")
-        )
+        return _build_node(Insert, Clause("cluster", target.name), *clauses)
 
     def update(self, target: Any, *children: Any) -> Update:
         changes = tuple(child for child in children if not isinstance(child, Clause))
@@ -423,7 +451,7 @@ class SyntaxBuilder:
     drop_index = _make_statement_rule(DropIndex)
 
     def class_clusters(self, *numbers: Token) -> Clause:
-        return Clause("clusters", tuple(map(int, numbers)))
+        return Clause("clusters", tuple(map(_parse_cluster_id, numbers)))
 
     def attribute(self, name: str, value: str | None = "true") -> tuple[str, str | None]:
         # MANDATORY without a value means MANDATORY TRUE.
@@ -454,7 +482,7 @@ class SyntaxBuilder:
         return _unquote_string(token)
 
     def cluster_id(self, number: Token) -> Clause:
-        return Clause("id", int(number))
+        return Clause("id", _parse_cluster_id(number))
 
     create_cluster = _make_statement_rule(CreateCluster)
 
@@ -519,16 +547,16 @@ class SyntaxBuilder:
         return ListStatement("CLUSTERS" if subject.upper() == "COLLECTIONS" else subject.upper())
 
     def browse_class(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClassTarget(name), None if limit is None else int(limit))
+        return Browse(ClassTarget(name), None if limit is None else _parse_row_count(limit))
 
     def browse_cluster(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClusterTarget(name), None if limit is None else int(limit))
+        return Browse(ClusterTarget(name), None if limit is None else _parse_row_count(limit))
 
     def load_record(self, rid: Token) -> LoadRecord:
         return LoadRecord(RID.parse(rid))
 
     def display_record(self, number: Token) -> DisplayRecord:
-        return DisplayRecord(int(number))
+        return DisplayRecord(_parse_row_count(number))
 
     def setting(self, name: str, value: str | None) -> SetSetting:
         return SetSetting(to_lower_case(name), value or "")
@@ -547,16 +575,16 @@ class SyntaxBuilder:
     is_null = IsNull
     is_defined = IsDefined
     member = MemberAccess
-    item = Subscript
+    item = _build_subscript
     field = Field
     subquery = Subquery
     arguments = _collect_children
 
     def or_(self, *operands: Expression) -> Expression:
-        return operands[0] if len(operands) == 1 else Or(operands)
+        return Or(operands)
 
     def and_(self, *operands: Expression) -> Expression:
-        return operands[0] if len(operands) == 1 else And(operands)
+        return And(operands)
 
     def is_not_null(self, operand: Expression) -> IsNull:
         return IsNull(operand, negated=True)
@@ -623,7 +651,7 @@ class SyntaxBuilder:
         return Literal(_parse_float(token))
 
     def rid(self, token: Token) -> Literal:
-        return Literal(RID.parse(token))
+        return Literal(RID.parse(str(token)))
 
     def named_parameter(self, token: Token) -> Expression:
         return self._parameters.bind_named(token[1:])

@@ -16,7 +16,14 @@ from typing import Any
 import msgspec
 
 from quiesce import indexing
-from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidTransaction, QuiesceError, StatementNotSupported
+from quiesce.errors import (
+    BatchTooLarge,
+    InvalidDocument,
+    InvalidTransaction,
+    QuiesceError,
+    StatementNotSupported,
+    TransactionAborted,
+)
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, Record, RecordKind, encode_key
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
@@ -24,7 +31,6 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
-from quiesce.sql.times import localize_times
 from quiesce.v1.database_pb2 import Database, SchemaChange
 
 # Decodes values as the nodes do for the keys of an index.
@@ -93,6 +99,18 @@ class StagedTransaction:
         """Raise the error with which the view has ended, if it has."""
         self._view.get([RID(0, 0)])
 
+    def check_database_unreplaced(self) -> None:
+        """Check that the name still belongs to the database of the view. In another one, versions prove nothing.
+
+        Raises:
+            TransactionAborted: the database was dropped and created again, or replaced by an import or a recovery.
+        """
+        if not self._changes.records:
+            return
+        catalog = self._view.catalog
+        if self._database.fetch_database_id() != catalog.database.id:
+            raise TransactionAborted(cause=f"database `{catalog.name}` was replaced by another one of this name")
+
     # --- DatabaseAccess
 
     @contextlib.contextmanager
@@ -124,6 +142,10 @@ class StagedTransaction:
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
         """Refuse the changes."""
         raise build_schema_statement_error()
+
+    def fetch_database_id(self) -> int:
+        """Return the id of the database in the view."""
+        return self._view.catalog.database.id
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether the view of the transaction has ended with this error."""
@@ -167,18 +189,15 @@ class StagedTransaction:
     def refresh_value(self, value: Any) -> Any:
         """Return a value with the changes of this transaction, and after the commit with the final ids.
 
-        Rows are updated in place. The row of a deleted record keeps its fields.
+        The argument does not change, because ROLLBACK and RETRY need it. The row of a deleted record keeps its fields.
         """
         if isinstance(value, RecordRow):
             staged = self._changes.records.get(value.rid)
-            if staged is not None and not staged.deleted:
-                record = staged.record
-                document = localize_times(record.document(), self._changes.catalog.time_zone)
-                value.rid, value.version, value.document = record.rid, record.version, document
-            return value
+            if staged is None or staged.deleted:
+                return value
+            return RecordRow.from_record(staged.record, self._changes.catalog.time_zone)
         if isinstance(value, ComputedRow):
-            value.columns = self.refresh_value(value.columns)
-            return value
+            return replace(value, columns=self.refresh_value(value.columns))
         if isinstance(value, RID):
             return self.final_ids.get(value, value)
         if isinstance(value, dict):

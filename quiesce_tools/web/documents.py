@@ -8,6 +8,7 @@ their properties, and a vertex keeps its edges when it is changed, and loses the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, tzinfo
 from http import HTTPStatus
@@ -19,6 +20,7 @@ from starlette.responses import Response
 from quiesce.client.statements import ClientDatabase, StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
 from quiesce.records import RID, Document
+from quiesce.records.temporary_ids import find_temporary_links
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.parameters import Parameters
@@ -29,7 +31,7 @@ from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, ru
 from quiesce.sql.syntax import Delete, Field, Insert, Literal, RecordTarget, ReplaceContent, Select, Update
 from quiesce.sql.times import contains_time
 from quiesce.unicode import to_lower_case
-from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, row_to_json
+from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, decode_submitted_json, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
 from quiesce_tools.web.statements import format_batch_count, refuse_fetch_plan
 
@@ -81,17 +83,21 @@ async def update_document(request: WebRequest) -> Response:
     partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
     while True:
         stored = await _read_record(request, rid, expected_version)
-        if submitted.class_name and to_lower_case(submitted.class_name) != to_lower_case(stored.class_name or ""):
-            detail = (
-                f"record {rid} is of class {stored.class_name}, and cannot become one of class {submitted.class_name}"
-            )
-            raise InvalidRequest(detail=detail)
+        _check_same_class(submitted, stored)
         submitted.restore_unchanged_fields(stored)
         # If another client changes the record now, it is read again.
         if await _run_if_unchanged(
             request, f"UPDATE {rid} {'MERGE' if partial else 'CONTENT'} :document", stored, submitted.document
         ):
             return _build_record_response(await _read_record(request, rid))
+
+
+def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
+    if submitted.class_name and to_lower_case(submitted.class_name) != to_lower_case(stored.class_name or ""):
+        raise InvalidRequest(
+            detail=f"record {stored.rid} is of class {stored.class_name}, and cannot become one of class "
+            f"{submitted.class_name}"
+        )
 
 
 async def delete_document(request: WebRequest) -> Response:
@@ -183,12 +189,13 @@ class _BatchBody(msgspec.Struct):
 async def run_batch(request: WebRequest) -> Response:
     """POST /batch/DATABASE. With `transaction`, all changes are applied, or none. All operations are parsed first."""
     try:
-        batch = msgspec.json.decode(await request.read_body(), type=_BatchBody)
+        batch: _BatchBody = decode_submitted_json(await request.read_body(), _BatchBody)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise InvalidRequest(detail=f"the body is not a batch: {error}") from None
     session = request.session
 
     def run_steps(thread: StatementThread) -> bytes:
+        _check_no_temporary_links(batch.operations)
         steps = [step for operation in batch.operations for step in _parse_operation(operation)]
         if not steps:
             raise InvalidRequest(detail="the batch has no operations")
@@ -202,6 +209,18 @@ async def run_batch(request: WebRequest) -> Response:
         return body.to_bytes()
 
     return Response(await request.run_in_thread(run_steps), HTTPStatus.OK, media_type=JSON)
+
+
+def _check_no_temporary_links(operations: Sequence[_BatchOperation]) -> None:
+    """Refuse links between the records of a batch by ids such as `#-1:-2`. They would be stored as they are."""
+    record_counts = Counter(
+        rid for operation in operations for rid in find_temporary_links(bytes(operation.record)) if rid.position < -1
+    )
+    for rid, record_count in record_counts.items():
+        if record_count > 1:
+            raise StatementNotSupported(
+                what=f"The temporary id {rid} in several records of a batch", instead=": use a script with LET"
+            )
 
 
 def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
@@ -251,6 +270,7 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
             raise StaleVersion(rid=rid, actual=stored.version, expected=submitted.version)
         if kind == "d":
             return Delete(_get_graph_kind(stored, catalog), target)
+        _check_same_class(submitted, stored)
         submitted.set_time_zone(catalog.time_zone)
         submitted.restore_unchanged_fields(stored)
         return Update(target, (ReplaceContent(Literal(submitted.document)),))

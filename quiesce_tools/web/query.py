@@ -19,14 +19,14 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
-from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
+from quiesce.records import Document, RecordKind, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
-from quiesce_tools.web.record_json import convert_json_parameters
+from quiesce_tools.web.record_json import convert_json_parameters, decode_submitted_document
 from quiesce_tools.web.sessions import WebSessions
 
 QUERY_SERVICE = "quiesce.v1.Query"
@@ -187,8 +187,8 @@ def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     if not text:
         return [], {}
     if text.lstrip().startswith(b"["):
-        return convert_json_parameters(decode_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
-    return [], dict(convert_json_parameters(decode_document(text, where="`parameters`")))
+        return convert_json_parameters(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
+    return [], dict(convert_json_parameters(decode_submitted_document(text, where="`parameters`")))
 
 
 def row_to_message(row: Row) -> query_pb2.Row:
@@ -197,6 +197,9 @@ def row_to_message(row: Row) -> query_pb2.Row:
         return query_pb2.Row(body=encode_columns(_replace_rows_with_links(dict(row.items())), where="the row"))
     blob = row.kind is RecordKind.BLOB
     body = row.document["value"] if blob else encode_document(row.document)
+    if row.rid.position < 0:
+        # The transaction has not kept this new record, so it has no id.
+        return query_pb2.Row(body=body)
     return query_pb2.Row(id=row.rid.to_proto(), version=row.version, kind=row.kind.value, body=body)
 
 

@@ -34,13 +34,23 @@ from quiesce.records import (
     Short,
     decode_document,
 )
-from quiesce.sql.conversion import is_collection, list_items, to_text
+from quiesce.sql.conversion import (
+    RoundedDouble,
+    ValueType,
+    convert,
+    is_collection,
+    is_number,
+    list_items,
+    parse_double,
+    to_text,
+)
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.times import attach_time_zone
 from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
 from quiesce_tools.web.requests import encode_json
 
-_RID = re.compile(r"#\d{1,5}:\d{1,19}")
+# Without leading zeros: as a link, a text such as `#007:01` would lose them.
+_RID = re.compile(r"#(?:0|[1-9][0-9]{0,4}):(?:0|[1-9][0-9]{0,18})")
 # The codes of `@fieldTypes`. Other types follow from the JSON.
 _FIELD_TYPE_CODES: dict[type, str] = {
     Byte: "b",
@@ -110,7 +120,7 @@ def _value_to_json(value: Any, *, in_record: bool = False) -> Any:
         case Float():
             return float(value.format_shortest()) if math.isfinite(value) else to_text(value)
         case float():
-            return value if math.isfinite(value) else to_text(value)
+            return float(value) if math.isfinite(value) else to_text(value)
         case int():
             return int(value)
         case date():
@@ -150,8 +160,8 @@ class SubmittedDocument:
         if not isinstance(self.class_name, str | None):
             raise InvalidDocument(where="the request", detail="@class is not a text")
         text = to_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
-        self.document = Document((name, _convert_rid_strings(value)) for name, value in decode_document(text).items())
-        self._submitted_json = msgspec.json.decode(text)
+        self.document = _convert_rid_strings(decode_submitted_document(text))
+        self._submitted_json = decode_submitted_json(text, Any)
 
     def set_time_zone(self, zone: tzinfo) -> None:
         """Read the texts that `@fieldTypes` declares as times in the time zone of the database."""
@@ -163,10 +173,53 @@ class SubmittedDocument:
         The JSON lacks some of the types and the milliseconds. So a client that changes one field and sends the whole
         record must not change the others.
         """
-        served = msgspec.json.decode(encode_json(row_to_json(stored)))
+        served = decode_submitted_json(encode_json(row_to_json(stored)), Any)
         for name, value in stored.items():
-            if name in self._submitted_json and self._submitted_json[name] == served[name]:
+            if name in self._submitted_json and _is_sent_back(self._submitted_json[name], served[name]):
                 self.document[name] = value
+
+
+def decode_submitted_json(text: bytes, json_type: Any) -> Any:
+    """Decode JSON of a client. Its numbers keep all digits for a DECIMAL. Raises MsgspecError and RecursionError."""
+    return msgspec.json.Decoder(json_type, float_hook=_parse_fraction).decode(text)
+
+
+def _parse_fraction(text: str) -> float | Decimal:
+    double = parse_double(text)
+    try:
+        return double if math.isfinite(double) else Decimal(text)
+    except ArithmeticError:
+        raise ValueError("the number is too large") from None
+
+
+def decode_submitted_document(text: bytes, where: str = "the record") -> Document:
+    """Decode a document of a client. Its numbers keep all digits for a DECIMAL. Raises InvalidDocument."""
+    document = decode_document(text, where=where)
+    try:
+        restored: Document = _restore_digits(document, decode_submitted_json(text, Any))
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidDocument(where=where, detail=error) from None
+    return restored
+
+
+def _restore_digits(value: Any, submitted: Any) -> Any:
+    if type(value) in (dict, Document) and isinstance(submitted, dict):
+        return type(value)((key, _restore_digits(item, submitted.get(key))) for key, item in value.items())
+    if type(value) is list and isinstance(submitted, list):
+        return [_restore_digits(*pair) for pair in zip(value, submitted, strict=True)]
+    return submitted if type(value) is float and isinstance(submitted, RoundedDouble) else value
+
+
+def _is_sent_back(submitted: Any, served: Any) -> bool:
+    """Return whether two values of JSON are equal. A client may have rounded a number to a DOUBLE."""
+    if isinstance(submitted, dict) and isinstance(served, dict):
+        return submitted.keys() == served.keys() and all(_is_sent_back(submitted[key], served[key]) for key in served)
+    if isinstance(submitted, list) and isinstance(served, list):
+        return len(submitted) == len(served) and all(map(_is_sent_back, submitted, served))
+    if isinstance(submitted, RoundedDouble) and is_number(served):
+        return bool(convert(submitted, ValueType.DECIMAL) == convert(served, ValueType.DECIMAL))
+    # In Python, 1 equals true.
+    return bool(submitted == served) and isinstance(submitted, bool) is isinstance(served, bool)
 
 
 def _reread_time_texts(value: Any, submitted: Any, zone: tzinfo) -> Any:

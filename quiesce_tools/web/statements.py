@@ -35,7 +35,12 @@ from quiesce.sql.syntax import (
     Select,
 )
 from quiesce.unicode import to_lower_case
-from quiesce_tools.web.record_json import convert_json_parameters, graph_element_to_json, row_to_json
+from quiesce_tools.web.record_json import (
+    convert_json_parameters,
+    decode_submitted_json,
+    graph_element_to_json,
+    row_to_json,
+)
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
 
 # OrientDB's default limit for /query. /command has none.
@@ -89,7 +94,7 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
         try:
-            payload = msgspec.json.decode(body, type=dict[str, Any])
+            payload = decode_submitted_json(body, dict[str, Any])
         except (msgspec.MsgspecError, RecursionError) as error:
             raise InvalidRequest(detail=f"the body is not a JSON object: {error}") from None
         text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")

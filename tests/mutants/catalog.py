@@ -693,6 +693,13 @@ self._working.sessions._sessions = sessions._sessions
         changes={"transaction.staged.savepoint()": "contextlib.nullcontext()"},
     ),
     Mutant(
+        "transaction-commits-to-replaced-database",
+        breaks="P1: a transaction overwrites the records of another database that has got the same name",
+        kill="pytest tests/unit/quiesce/sql/test_transactions.py",
+        where="quiesce.sql.scripts:ScriptSession._commit_once",
+        changes={"staged.check_database_unreplaced()": "None"},
+    ),
+    Mutant(
         "changed-record-is-not-matched-again",
         breaks="P18: DELETE VERTEX deletes a vertex that no longer matches",
         kill="pytest tests/unit/quiesce/sql/test_changes.py",

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from quiesce.client import AsyncClient, Client
+from quiesce.client import AsyncClient, Client, statements
+from quiesce.client.statements import StatementThread
 from quiesce.errors import InvalidRequest, OutOfService, Overloaded
 from tests.unit.quiesce.client.fake_node import FakeCluster, hang, refuse
 from tests.waiting import until
@@ -114,3 +117,22 @@ async def test_the_blocking_client_runs_the_same_statements(cluster: FakeCluster
 
     await asyncio.to_thread(use)
     await wait_until_views_closed(cluster)
+
+
+async def test_cancelled_statement_that_only_computes_frees_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(statements, "_CANCEL_GRACE_S", 0)
+    started, test_ended = threading.Event(), threading.Event()
+
+    def compute_endlessly() -> None:
+        started.set()
+        while not test_ended.is_set():
+            pass
+
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            running = asyncio.create_task(StatementThread(pool).run_statement(compute_endlessly))
+            await until(started.is_set, 30)
+            running.cancel()
+            assert await asyncio.wait_for(StatementThread(pool).run_statement(lambda: "next"), 30) == "next"
+        finally:
+            test_ended.set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import cProfile
 from collections.abc import Callable
 from dataclasses import replace
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -437,3 +438,32 @@ def test_attributes_that_are_keywords_elsewhere_can_be_altered(memory):
     assert len(memory.run("select from Tag where name = 'RED'")) == 1
     memory.run("alter property Tag.name collate default")
     assert not memory.run("select from Tag where name = 'RED'")
+
+
+@pytest.mark.parametrize("digits", ["12345678901234567890.123456", "-99999999999999.99", "0.10000000000000000001"])
+def test_decimal_keeps_digits_that_a_double_cannot_hold(memory: MemoryDatabase, digits: str) -> None:
+    memory.run("create property Person.exact decimal")
+    memory.run(f"insert into Person set exact = {digits}, plain = {digits}")
+    [row] = memory.run(f"select exact, plain from Person where exact = {digits}")
+    assert row == {"exact": Decimal(digits), "plain": float(digits)}
+
+
+def test_literals_of_different_types_make_different_aggregates_and_subqueries(memory: MemoryDatabase) -> None:
+    memory.run("insert into Person (name, age) values ('1', 1), ('2', 2)")
+    assert memory.run("select avg(age * 1) as a, avg(age * 1.0) as b from Person") == [{"a": 1, "b": 1.5}]
+    counts = [f"(select from Person where name = {literal}).size()" for literal in ("1", "true")]
+    assert memory.run(f"select {counts[0]} as a, {counts[1]} as b") == [{"a": 1, "b": 0}]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update Person set labels = labels + 'c'",
+        "delete vertex Person where not name",
+        "traverse out() from (select @rid from Person)",
+    ],
+)
+def test_form_that_would_lose_data_or_rows_is_refused(memory: MemoryDatabase, text: str) -> None:
+    memory.run("insert into Person set name = 'Ada', labels = ['a', 'b']")
+    with pytest.raises((UnfitValue, StatementNotSupported)):
+        memory.run(text)

@@ -97,7 +97,8 @@ def _extend_strategy(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
         st.builds(ListLiteral, st.lists(inner, max_size=3).map(tuple)),
         st.builds(MapLiteral, st.lists(st.tuples(keys, inner), max_size=2).map(tuple)),
         st.builds(MemberAccess, inner, names),
-        st.builds(Subscript, inner, inner),
+        # `[1 - 2]` is a range of items, which is refused.
+        st.builds(Subscript, inner, inner.filter(lambda key: getattr(key, "operator", "") != "-")),
         st.builds(FunctionCall, st.sampled_from(("out", "in", "Coalesce")), arguments),
         st.builds(FunctionCall, st.just("count"), st.just((Star(),))),
         st.builds(MethodCall, inner, st.sampled_from(("size", "toUpperCase")), arguments),

@@ -357,3 +357,39 @@ def test_a_wrong_call_is_refused_before_anything_runs(bank: FailingDatabase, val
     with pytest.raises((StatementNotSupported, UnfitValue)):
         run(bank, f"let eve = create vertex Account set name = 'Eve'; {update}")
     assert bank.writes == 0
+
+
+def test_rollback_restores_the_records_of_earlier_variables(bank: FailingDatabase) -> None:
+    script = f"let a = {ADA}; begin; update $a set balance = 0; let b = $a[0].balance; rollback;"
+    assert run(bank, script + "return [$a[0].balance, $b]").rows[0]["value"] == [100, 0]
+
+
+def test_retry_does_not_see_the_changes_of_the_failed_run(bank: FailingDatabase) -> None:
+    run_before_next_write(bank, lambda: bank.run("update Account set seen = true"))
+    run(bank, f"let a = {ADA}; begin; update $a set balance = $a[0].balance - 10; let b = $a; commit retry 1")
+    assert read_balances(bank) == [90, 100]
+
+
+def test_open_transaction_does_not_commit_to_another_database_of_its_name(bank: FailingDatabase) -> None:
+    session = ScriptSession(bank)
+    execute(session, "begin; update Account set balance = 0")
+    bank.message.id += 1
+    with pytest.raises(TransactionAborted, match="replaced"):
+        execute(session, "commit")
+    assert read_balances(bank) == [100, 100]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "update Account set a = tags[0-2]",
+        "update Account increment balance -= 1",
+        "insert into cluster:account cluster v set a = 1",
+        "create cluster c id 99999999999",
+        r"create property Account.a string (default '\ud800')",
+    ],
+)
+def test_form_without_a_meaning_is_refused_before_the_script_runs(bank: FailingDatabase, text: str) -> None:
+    with pytest.raises((InvalidStatement, StatementNotSupported, UnfitValue)):
+        run(bank, f"insert into Account set name = 'Cy'; {text}")
+    assert bank.writes == 0

@@ -79,3 +79,7 @@ def test_parameters_are_a_list_or_an_object_with_types() -> None:
     assert _decode_parameters(b' [1, "#6:0"]') == ([1, RID(6, 0)], {})
     at = datetime(2025, 12, 24, tzinfo=UTC)
     assert _decode_parameters(b'{"at": 1766534400000, "@fieldTypes": "at=t"}') == ([], {"at": at})
+
+
+def test_new_record_of_a_discarded_transaction_has_no_id() -> None:
+    assert not row_to_message(RecordRow(RID(6, -2), 0, Document(a=1))).HasField("id")

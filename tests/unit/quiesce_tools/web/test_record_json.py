@@ -9,6 +9,7 @@ import pytest
 
 from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, Float, LinkBag, Long
+from quiesce.sql.conversion import ValueType, convert
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce_tools.web.record_json import SubmittedDocument, graph_element_to_json, row_to_json
 from quiesce_tools.web.requests import encode_json
@@ -88,3 +89,29 @@ def test_links_are_recognised() -> None:
 def test_invalid_document_body_is_refused(body: bytes) -> None:
     with pytest.raises(InvalidDocument):
         SubmittedDocument(body)
+
+
+def test_submitted_number_keeps_its_digits_for_a_decimal() -> None:
+    document = SubmittedDocument(b'{"a": {"b": [12345678901234567890.123456]}}').document
+    assert str(convert(document["a"]["b"][0], ValueType.DECIMAL)) == "12345678901234567890.123456"
+    assert encode_json(row_to_json(ComputedRow(document))) == b'{"a":{"b":[1.2345678901234567e19]}}'
+
+
+@pytest.mark.parametrize(
+    ("stored", "sent", "is_changed"),
+    [
+        (1, b"true", True),
+        ([False], b"[0]", True),
+        (Decimal("0.10000000000000000001"), b"0.10000000000000000002", True),
+        (Decimal("0.10000000000000000001"), b"0.10000000000000000001", False),
+        (Decimal("0.10000000000000000001"), b"0.1", False),
+    ],
+)
+def test_field_is_restored_only_if_it_is_sent_back(stored: object, sent: bytes, is_changed: bool) -> None:
+    submitted = SubmittedDocument(b'{"a": %b}' % sent)
+    submitted.restore_unchanged_fields(RecordRow(RID(6, 0), 1, Document(a=stored)))
+    assert (submitted.document["a"] is not stored) is is_changed
+
+
+def test_text_that_a_link_would_change_stays_a_text() -> None:
+    assert SubmittedDocument(b'{"a": "#007:01", "b": "#7:0"}').document == {"a": "#007:01", "b": RID(7, 0)}
