@@ -28,8 +28,9 @@ QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
 MAX_REFUSED_SHARE = 0.05
-# More would mean that the documented differences hide too much.
-MAX_EXCUSED_SHARE = 0.1
+# More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
+# so a sample of one seed can reach 10 %.
+MAX_EXCUSED_SHARE = 0.15 if QUERY_COUNT <= QUERIES_PER_SEED else 0.1
 
 
 def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
