@@ -168,7 +168,11 @@ class StatementThread:
         """End a step that still runs. A short query can compute for years on records that it has already read."""
         with self._lock:
             if self._thread_id is not None:
-                _set_async_exception(self._thread_id, asyncio.CancelledError)
+                # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
+                # withdrawn: after that, Python 3.11 loops for ever in any thread with a profiler or debugger.
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                    ctypes.c_ulong(self._thread_id), ctypes.py_object(asyncio.CancelledError)
+                )
                 self._thread_id = None
 
     # --- called by the thread
@@ -179,9 +183,6 @@ class StatementThread:
             return function()
         finally:
             with self._lock:
-                if self._cancelled:
-                    # An interruption that has not arrived yet must not hit the next work of the pool.
-                    _set_async_exception(threading.get_ident(), None)
                 self._thread_id = None
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -200,11 +201,6 @@ class StatementThread:
             coroutine.close()
         else:
             asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-
-
-def _set_async_exception(thread_id: int, error_type: type[BaseException] | None) -> None:
-    """Make a thread raise an exception at its next instruction. None withdraws the exception."""
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), error_type and ctypes.py_object(error_type))
 
 
 def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
