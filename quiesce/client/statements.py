@@ -7,6 +7,7 @@ thread. Either way its reads run in the client's event loop. All reads of a quer
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
@@ -24,8 +25,10 @@ from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
+from quiesce.sql.parser import is_script, parse_script, parse_statement
+from quiesce.sql.record_writes import RecordWrite, send_record_writes
 from quiesce.sql.rows import Row
+from quiesce.sql.scripts import check_script, run_script
 from quiesce.sql.syntax import Select
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database, SchemaChange
@@ -40,6 +43,8 @@ _OPERATION = "the query"
 # The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
+# A cancelled statement stops at its next read. If it only computes, it is interrupted after this time.
+_CANCEL_GRACE_S = 1.0
 Result = TypeVar("Result")
 
 
@@ -62,6 +67,9 @@ class StatementClient(Protocol):
     async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema of a database, or none."""
 
+    async def database(self, name: str) -> Database:
+        """Return the definition of a database."""
+
     async def _open_view(self, database: str) -> NodeView: ...
 
 
@@ -74,7 +82,7 @@ def execute_query(
     named_values: Mapping[str, Any] | None = None,
 ) -> Generator[Row]:
     """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
-    return run_query(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
+    return run_query(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
 
 
 def execute_command(
@@ -85,11 +93,16 @@ def execute_command(
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
 ) -> CommandResult:
-    """Parse and run a statement that changes something. AsyncClient.command describes the arguments and errors."""
-    return run_command(ClientDatabase(client, loop, database), _parse_statement(statement, values, named_values))
+    """Parse and run a statement that changes something, or a script. AsyncClient.command has the details."""
+    if isinstance(statement, str) and is_script(statement):
+        statements = parse_script(statement, Parameters(values, named_values))
+        check_script(statements)
+        return run_script(ClientDatabase(client, loop, database), statements)
+    return run_command(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
 
 
-def _parse_statement(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
+def parse_argument(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
+    """Return the syntax tree for the argument `statement` of a client, which is a text or already a tree."""
     if isinstance(statement, str) and statement.strip():
         return parse_statement(statement, parameters=Parameters(values, named_values))
     if not is_dataclass(statement):
@@ -114,6 +127,8 @@ class StatementThread:
         self._lock = threading.Lock()
         self._running: Future[Any] | None = None
         self._cancelled = False
+        # The thread, while it runs a step.
+        self._thread_id: int | None = None
 
     async def run_statement(self, execute: Callable[[], Result]) -> Result:
         """Run a whole statement, and return its result."""
@@ -140,15 +155,35 @@ class StatementThread:
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
-            return await self._loop.run_in_executor(self._executor, function)
+            return await self._loop.run_in_executor(self._executor, self._run_step, function)
         except asyncio.CancelledError:
             with self._lock:
                 self._cancelled = True
                 if self._running is not None:
                     self._running.cancel()
+            self._loop.call_later(_CANCEL_GRACE_S, self._interrupt_step)
             raise
 
+    def _interrupt_step(self) -> None:
+        """End a step that still runs. A short query can compute for years on records that it has already read."""
+        with self._lock:
+            if self._thread_id is not None:
+                # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
+                # withdrawn: after that, Python 3.11 loops for ever in any thread with a profiler or debugger.
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                    ctypes.c_ulong(self._thread_id), ctypes.py_object(asyncio.CancelledError)
+                )
+                self._thread_id = None
+
     # --- called by the thread
+
+    def _run_step(self, function: Callable[[], Result]) -> Result:
+        self._thread_id = threading.get_ident()
+        try:
+            return function()
+        finally:
+            with self._lock:
+                self._thread_id = None
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop of the client, and wait for its result."""
@@ -179,31 +214,44 @@ def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
 
 
 class ClientDatabase:
-    """The database of one statement, as `quiesce.sql` uses it (`DatabaseAccess`)."""
+    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`)."""
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
         self._client = client
         self._loop = loop
         self._name = arguments.check_database_name(name)
+        self._open_views: set[NodeView] = set()
         self._view_error: QuiesceError | None = None
+        # The definition of the database in the last view.
+        self._catalog = Catalog(Database())
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
         """Open the current state for reading."""
-        view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
+        node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
+        self._open_views.add(node_view)
         try:
-            yield ClientView(view, self._loop)
+            view = ClientView(node_view, self._loop)
+            self._catalog = view.catalog
+            yield view
         finally:
-            self._view_error = view.end_error or self._view_error
-            self._loop.start(view.close())
+            self._open_views.discard(node_view)
+            self._view_error = node_view.end_error or self._view_error
+            self._loop.start(node_view.close())
+
+    def fetch_database_id(self) -> int:
+        """Return the id of the database that has the name now."""
+        return self._loop.run(self._client.database(self._name)).id
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""
-        return error is self._view_error
+        return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
-    def write(self, operations: Sequence[Operation]) -> WriteResult:
-        """Apply one transaction exactly once."""
-        return self._loop.run(self._client.write(self._name, operations))
+    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+        """Apply all writes exactly once, or none."""
+        return send_record_writes(
+            lambda operations: self._loop.run(self._client.write(self._name, operations)), writes, self._catalog
+        )
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""

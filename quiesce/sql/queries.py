@@ -8,12 +8,14 @@ from itertools import count, islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce.errors import StatementTooLarge
-from quiesce.records import RID, Long, Record
+from quiesce.errors import AnswerTooLarge, StatementNotSupported, StatementTooLarge
+from quiesce.records import RID, Document, Long, Record
+from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.sql.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.evaluation import EvaluationContext, Evaluator, compile_condition, compile_expression
 from quiesce.sql.formatting import get_column_name
-from quiesce.sql.functions import AggregateExtractor, group_rows, to_hashable
+from quiesce.sql.functions import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.planner import (
     MAX_SORT_ROWS,
@@ -45,10 +47,12 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
     walk_expression,
 )
-from quiesce.sql.values import is_collection, list_items, make_sort_key
+from quiesce.sql.times import localize_times
+from quiesce.sql.values import make_sort_key
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
+SizedRow = TypeVar("SizedRow", bound=Row)
 # A row of the result, and its sort keys.
 KeyedRow: TypeAlias = tuple[Row, list[Any]]
 CHUNK_ROWS = 250
@@ -83,6 +87,16 @@ class MemoryLimits:
                 remedy="add a LIMIT or a narrower WHERE",
             )
 
+    def collect_rows(self, rows: Iterable[SizedRow]) -> list[SizedRow]:
+        """Return rows as a list. Raises StatementTooLarge."""
+        buffered_rows: list[SizedRow] = []
+        size_bytes = 0
+        for row in rows:
+            buffered_rows.append(row)
+            size_bytes += row.size
+            self.check(len(buffered_rows), size_bytes)
+        return buffered_rows
+
 
 def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
     """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES."""
@@ -100,7 +114,7 @@ def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
 
 def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[Row], Row]:
     """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
-    if not projections:
+    if not projections or [projection.expression for projection in projections] == [Field("@this")]:
         return lambda row: row
     columns = [
         (None, None)
@@ -114,8 +128,10 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
         for name, evaluate in columns:
             if name is None or evaluate is None:
                 values.update(row.items())
+                if isinstance(row, RecordRow):
+                    values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
-                values[name] = evaluate(row)
+                values[name] = context.links.count_value(evaluate(row))
         return ComputedRow(values, row.size)
 
     return project_row
@@ -177,14 +193,16 @@ class QueryExecutor:
         self._view = view
         self._catalog = view.catalog
         self._limits = limits or MemoryLimits()
-        self.links = LinkCache(view.get)
+        self._subquery_bytes = 0
+        self.links = LinkCache(view.get, view.catalog.time_zone)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
-        subquery_rows = {
-            select: self._materialize_rows(self.execute_plan(plan_query(select, self._catalog)))
-            for select in find_subqueries(node)
-        }
+        subquery_rows = {}
+        for select in find_subqueries(node):
+            rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
+            self._subquery_bytes += sum(row.size for row in rows)
+            self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._catalog, subquery_rows)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
@@ -239,15 +257,29 @@ class QueryExecutor:
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
                 yield from self._read_records(rids)
             case IndexLookup(index, keys, clusters, _, fallback_scan):
-                records = self._view.look_up(index, keys)
+                try:
+                    records = self._view.look_up(index, keys)
+                except AnswerTooLarge:
+                    records = None
                 if records is None:
                     yield from self._read_source(replace(plan, source=fallback_scan))
                 else:
-                    yield [RecordRow.from_record(record) for record in records if record.rid.cluster in clusters]
+                    # In the order of a scan, so that LIMIT and the order of equal rows do not depend on the index.
+                    records.sort(key=_get_scan_position)
+                    yield [
+                        RecordRow.from_record(record, self._catalog.time_zone)
+                        for record in records
+                        if record.rid.cluster in clusters
+                    ]
             case ReadIndex(name):
                 fields = self._catalog.get_index(name).fields
                 for entries in self._view.scan_index(name):
-                    yield [ComputedRow({"key": decode_index_key(fields, key), "rid": rid}) for key, rid in entries]
+                    yield [
+                        ComputedRow(
+                            {"key": localize_times(decode_index_key(fields, key), self._catalog.time_zone), "rid": rid}
+                        )
+                        for key, rid in entries
+                    ]
             case SubqueryRows(subquery_plan):
                 yield from split_into_batches(self.execute_plan(subquery_plan))
             case FollowLinks(start, target):
@@ -272,7 +304,7 @@ class QueryExecutor:
             may_descend = self._can_reach_depth(target, depth + 1, context)
             frontier: dict[RID, None] = {}
             for batch in level:
-                new_rows = {row.rid: row for row in batch if isinstance(row, RecordRow) and row.rid not in visited}
+                new_rows = {row.rid: row for row in map(_require_traversable, batch) if row.rid not in visited}
                 rows = [
                     row for row, matches in self.links.compute_for_each([list(new_rows.values())], predicate) if matches
                 ]
@@ -301,7 +333,7 @@ class QueryExecutor:
     def _decode_batches(self, batches: Iterator[list[Record]]) -> Batches:
         try:
             for records in batches:
-                yield [RecordRow.from_record(record) for record in records]
+                yield [RecordRow.from_record(record, self._catalog.time_zone) for record in records]
         finally:
             # An open scan keeps a view of the node's store open.
             close = getattr(batches, "close", None)
@@ -312,7 +344,11 @@ class QueryExecutor:
         for start in range(0, len(ids), _GET_BATCH_SIZE):
             batch_ids = ids[start : start + _GET_BATCH_SIZE]
             records_by_id = {record.rid: record for record in self._view.get(batch_ids)}
-            yield [RecordRow.from_record(records_by_id[rid]) for rid in batch_ids if rid in records_by_id]
+            yield [
+                RecordRow.from_record(records_by_id[rid], self._catalog.time_zone)
+                for rid in batch_ids
+                if rid in records_by_id
+            ]
 
     # --- results
 
@@ -321,21 +357,24 @@ class QueryExecutor:
 
         def expand_row(row: Row) -> list[Row]:
             value = evaluate(row)
-            items = list_items(value) if is_collection(value) else [value]
+            # As in OrientDB: a single value gives a row only if it is a record or a document.
+            items = list_items(value) if is_collection(value) else [value] * isinstance(value, RID | Document)
             self.links.get_all([item for item in items if isinstance(item, RID)])
             return [item_row for item in items if (item_row := self._value_to_row(item)) is not None]
 
         for _, expanded_rows in self.links.compute_for_each(rows, expand_row):
             yield expanded_rows
 
+    def add_computed_size(self, row: SizedRow) -> SizedRow:
+        """Return a row whose size is at least that of the values that were last computed."""
+        return replace(row, size=self.links.computed_bytes) if self.links.computed_bytes > row.size else row  # type: ignore[type-var]
+
     def _value_to_row(self, value: Any) -> Row | None:
         if isinstance(value, RID):
             return self.links.get(value)
-        if isinstance(value, dict):
-            return ComputedRow(dict(value))
-        if value is None or isinstance(value, RecordRow | ComputedRow):
-            return value
-        return ComputedRow({"value": value})
+        size_before = self.links.computed_bytes
+        columns = self.links.count_value(dict(value) if isinstance(value, Document) else {"value": value})
+        return ComputedRow(columns, self.links.computed_bytes - size_before)
 
     def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
@@ -348,12 +387,15 @@ class QueryExecutor:
         ]
 
         def compute_result(row: Row) -> KeyedRow:
-            return project(row), [make_sort_key(order(row)) for order in orders]
+            result, keys = project(row), [make_sort_key(self.links.count_value(order(row))) for order in orders]
+            return self.add_computed_size(result), keys
 
         return (result for _, result in self.links.compute_for_each(rows, compute_result))
 
     def _aggregate_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each group, with its sort keys."""
+        if not select.projections:
+            raise StatementNotSupported(what="GROUP BY without columns", instead=": name the columns after SELECT")
         extractor, aliases = AggregateExtractor(), _collect_aliases(select)
         columns = [
             (get_column_name(projection), extractor.extract_aggregates(projection.expression))
@@ -368,32 +410,38 @@ class QueryExecutor:
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
+        count_value = self.links.count_value
+
         def compute_keys_and_inputs(row: Row) -> tuple[list[Any], list[Any]]:
-            return [key(row) for key in keys], [evaluate(row) for evaluate in input_evaluators]
+            return [count_value(key(row)) for key in keys], [evaluate(row) for evaluate in input_evaluators]
 
         def compute_result(group: Row) -> KeyedRow:
-            values = {name: compute(group) for name, compute in results}
-            return ComputedRow(values), [make_sort_key(order(group)) for order in orders]
+            values = {name: count_value(compute(group)) for name, compute in results}
+            sort_keys = [make_sort_key(count_value(order(group))) for order in orders]
+            return ComputedRow(values, self.links.computed_bytes), sort_keys
 
-        groups = group_rows(
-            self.links.compute_for_each(rows, compute_keys_and_inputs), aggregate_columns, self._limits.check
-        )
+        inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
+        sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)
+        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check)
         empty = True
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False
             yield result
         if empty and not select.group_by and len(columns) == 1 and [name for name, _ in aggregate_columns] == ["count"]:
             # As in OrientDB: a single count() returns a row even if no record matches. Other aggregates return no row.
-            yield ComputedRow({columns[0][0]: Long(0)}), []
+            no_rows = RowGroup(ComputedRow({}), {aggregate_columns[0][1]: Long(0)}, 0)
+            yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
-    def _materialize_rows(self, rows: Iterator[Row]) -> list[Row]:
-        buffered_rows: list[Row] = []
-        size_bytes = 0
-        for row in rows:
-            buffered_rows.append(row)
-            size_bytes += row.size
-            self._limits.check(len(buffered_rows), size_bytes)
-        return buffered_rows
+
+def _get_scan_position(record: Record) -> tuple[int, int]:
+    """Return a key that sorts records as a scan does. The new records of a transaction come last."""
+    return record.rid if record.rid.position >= 0 else (MAX_CLUSTER_ID + 1, record.rid.position)
+
+
+def _require_traversable(row: Row) -> RecordRow:
+    if not isinstance(row, RecordRow):
+        raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
+    return row
 
 
 def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
@@ -411,8 +459,6 @@ def _find_links(value: Any) -> Iterator[RID]:
     """Yield the links in a value, also those in collections and embedded documents."""
     if isinstance(value, RID):
         yield value
-    elif isinstance(value, RecordRow):
-        yield value.rid
     elif isinstance(value, Mapping) or is_collection(value):
         for item in value.values() if isinstance(value, Mapping) else list_items(value):
             yield from _find_links(item)

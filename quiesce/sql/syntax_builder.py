@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,8 +10,9 @@ from typing import Any, TypeVar
 
 from lark import ParseTree, Token
 
-from quiesce.errors import InvalidStatement, StatementNotSupported, WrongParameters
-from quiesce.records import RID, Float, Long
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
+from quiesce.records import RID, Long
+from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.console_statements import (
     Browse,
     Connect,
@@ -29,6 +31,7 @@ from quiesce.sql.console_statements import (
     TransferStatement,
     parse_database_address,
 )
+from quiesce.sql.conversion import RoundedDouble, parse_double
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import (
     AlterClass,
@@ -44,6 +47,7 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     IndexedField,
 )
+from quiesce.sql.script_statements import Begin, Commit, Let, Return, Rollback
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
@@ -92,14 +96,18 @@ from quiesce.sql.syntax import (
     Truncate,
     Update,
 )
+from quiesce.sql.values import to_float32
 from quiesce.unicode import to_lower_case
 
 Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
-_FLOAT_MAX = 3.4028234663852886e38
+# More rows than any query has. SKIP and LIMIT together must fit into 63 bits.
+_MAX_ROW_COUNT = 1 << 61
+# All later steps walk the tree by recursion, and must stay below Python's limit.
+_MAX_SYNTAX_DEPTH = 150
+_ATTRIBUTES = ("@rid", "@class", "@version", "@this")
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,47 +177,88 @@ def _unquote_string(text: str) -> str:
 
     def decode_escape(match: re.Match[str]) -> str:
         escape = match[1]
-        return chr(int(escape[1:], 16)) if len(escape) == 5 else _ESCAPES.get(escape, escape)
+        if len(escape) == 5:
+            return chr(int(escape[1:], 16))
+        if escape not in _ESCAPES:
+            # Without the backslash, a regular expression would silently match other texts.
+            raise InvalidStatement(line=1, column=1, found=match[0], expected="two backslashes for one in a text")
+        return _ESCAPES[escape]
 
     unescaped = _ESCAPED.sub(decode_escape, text[1:-1])
     # JSON writes a character above U+FFFF as two escapes.
-    return _SURROGATE_PAIR.sub(lambda pair: pair[0].encode("utf-16", "surrogatepass").decode("utf-16"), unescaped)
+    try:
+        return unescaped if unescaped.isascii() else unescaped.encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeDecodeError:
+        raise UnfitValue(detail="a text holds half of a surrogate pair, which is no character") from None
 
 
 def _parse_integer(text: str) -> int:
-    """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER."""
-    value = int(text.rstrip("lL"))
+    """Parse an integer. It is a LONG if it ends in `L` or is too large for an INTEGER.
+
+    As in Java, it is octal if it begins with 0.
+    """
+    try:
+        value = int(text.rstrip("lL"), 8 if text[0] == "0" else 10)
+    except ValueError:
+        raise UnfitValue(detail=f"`{text[:100]}` is too long for a number, or begins with 0 and is not octal") from None
     return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
 
 
 def _parse_row_count(number: Token | Expression) -> int:
     """Return the number of SKIP or LIMIT."""
     if isinstance(number, Token):
-        return int(number.rstrip("lL"))
+        return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
     if not isinstance(number, Literal) or type(number.value) is not int:
         raise WrongParameters(detail="SKIP and LIMIT take a whole number")
-    return number.value
+    return min(number.value, _MAX_ROW_COUNT)
+
+
+def _parse_cluster_id(number: Token) -> int:
+    if (cluster_id := int(_parse_integer(number))) > MAX_CLUSTER_ID:
+        raise UnfitValue(detail=f"`{number[:100]}` is not the id of a record cluster: the largest is {MAX_CLUSTER_ID}")
+    return cluster_id
 
 
 def _parse_float(text: str) -> float:
     """Parse a number with a fraction.
 
-    As in OrientDB it is a FLOAT, unless it ends in `d` or is too large for a FLOAT.
+    As in OrientDB it is a FLOAT if that prints the same digits, and otherwise a DOUBLE. A suffix `f` or `d` decides.
     """
-    if text[-1] in "fF":
-        return Float(text[:-1])
-    value = float(text.rstrip("dD"))
-    return value if text[-1] in "dD" or abs(value) >= _FLOAT_MAX else Float(value)
+    double = parse_double(text.rstrip("fFdD"))
+    single = to_float32(double)
+    if text[-1] in "fFdD":
+        return single if text[-1] in "fF" else float(double)
+    if isinstance(double, RoundedDouble):
+        return double
+    return single if math.isfinite(single) and float(single.format_shortest()) == double else double
 
 
-def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder) -> Any:
+def _check_attribute(token: Token) -> str:
+    name = to_lower_case(token)
+    if name not in _ATTRIBUTES:
+        raise StatementNotSupported(what=f"The attribute {name}", instead=f": there are {', '.join(_ATTRIBUTES)}")
+    return name
+
+
+def _build_subscript(_: Any, base: Expression, key: Expression) -> Subscript:
+    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
+        raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
+    return Subscript(base, key)
+
+
+def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
     """Return the syntax tree for a part of the parse tree. Children come first, from left to right.
 
     This does the same as lark's Transformer, in half the time.
     """
+    # Each expression is an OR of ANDs, mostly with one operand.
+    while not isinstance(node, Token) and len(node.children) == 1 and node.data in ("or_", "and_"):
+        node = node.children[0]
     if isinstance(node, Token):
         return node
-    return getattr(builder, node.data)(*[build_syntax_tree(child, builder) for child in node.children])
+    if depth > _MAX_SYNTAX_DEPTH:
+        raise InvalidStatement(line=1, column=1, found="an expression", expected="one that is nested less deeply")
+    return getattr(builder, node.data)(*[build_syntax_tree(child, builder, depth + 1) for child in node.children])
 
 
 class SyntaxBuilder:
@@ -224,8 +273,8 @@ class SyntaxBuilder:
     def name(self, token: Token) -> str:
         return token[1:-1] if token.type == "QUOTED" else str(token)
 
-    def keyword(self, name: str) -> str:
-        return name.upper()
+    def keyword(self, token: Token) -> str:
+        return self.name(token).upper()
 
     def cluster_name(self, name: str) -> str:
         return str(name)
@@ -272,7 +321,7 @@ class SyntaxBuilder:
 
     def limit(self, *number: Token | Expression) -> Clause:
         # In OrientDB, LIMIT -1 means no limit.
-        count = -1 if len(number) == 2 else _parse_row_count(number[0])
+        count = -1 if number[0] == "-" else _parse_row_count(number[-1])
         return Clause("limit", None if count < 0 else count)
 
     def page(self, limit: Clause) -> Clause:
@@ -282,7 +331,7 @@ class SyntaxBuilder:
         return ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
 
     def record_target(self, *rids: Token) -> RecordTarget:
-        return RecordTarget(tuple(map(RID.parse, rids)))
+        return RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
 
     def parameter_target(self, value: Expression) -> RecordTarget | ClassTarget:
         items = value.items if isinstance(value, ListLiteral) else (value,)
@@ -299,10 +348,9 @@ class SyntaxBuilder:
 
     field_path = Field
     member_path = MemberAccess
-    item_path = Subscript
+    item_path = _build_subscript
     assignments = _collect_children
     set_fields = SetFields
-    increment = Increment
     remove_fields = _make_sequence_rule(RemoveFields)
     merge = MergeContent
     content = ReplaceContent
@@ -318,6 +366,7 @@ class SyntaxBuilder:
     delete = _make_statement_rule(Delete, "")
     delete_vertex = _make_statement_rule(Delete, "VERTEX")
     delete_edge = _make_statement_rule(Delete, "EDGE")
+    delete_any_edge = _make_statement_rule(Delete, "EDGE", ClassTarget("E"))
     delete_between = _make_statement_rule(DeleteEdgesBetween)
     create_vertex = _make_statement_rule(CreateVertex)
     create_edge = _make_statement_rule(CreateEdge)
@@ -326,6 +375,12 @@ class SyntaxBuilder:
     def assignment(self, path: Expression, *operator_and_value: Any) -> Assignment:
         *operator, value = operator_and_value
         return Assignment(path, value, str(operator[0]) if operator else "=")
+
+    def increment(self, assignments: tuple[Assignment, ...]) -> Increment:
+        for assignment in assignments:
+            if assignment.operator != "=":
+                raise InvalidStatement(line=1, column=1, found=assignment.operator, expected="= after INCREMENT")
+        return Increment(assignments)
 
     def removal(self, path: Expression, value: Expression | None = None) -> tuple[Expression, Expression | None]:
         return path, value
@@ -349,9 +404,7 @@ class SyntaxBuilder:
     def insert(self, target: ClassTarget | ClusterTarget, *clauses: Clause) -> Insert:
         if isinstance(target, ClassTarget):
             return _build_node(Insert, Clause("class_name", target.name), *clauses)
-        return _build_node(
-            Insert, Clause("cluster", target.name), *(clause for clause in clauses if clause.field != "cluster")
-        )
+        return _build_node(Insert, Clause("cluster", target.name), *clauses)
 
     def update(self, target: Any, *children: Any) -> Update:
         changes = tuple(child for child in children if not isinstance(child, Clause))
@@ -362,6 +415,21 @@ class SyntaxBuilder:
 
     def truncate_cluster(self, name: str, *clauses: Clause) -> Truncate:
         return _build_node(Truncate, ClusterTarget(name), *clauses)
+
+    # --- transactions and variables
+
+    begin = Begin
+    rollback = Rollback
+    return_ = Return
+
+    def commit(self, retries: Token | None = None) -> Commit:
+        return Commit(0 if retries is None else _parse_row_count(retries))
+
+    def let(self, name: str, source: Any) -> Let:
+        return Let("$" + name.removeprefix("$"), source)
+
+    def variable(self, token: Token) -> Field:
+        return Field(str(token))
 
     # --- statements on the schema
 
@@ -383,7 +451,7 @@ class SyntaxBuilder:
     drop_index = _make_statement_rule(DropIndex)
 
     def class_clusters(self, *numbers: Token) -> Clause:
-        return Clause("clusters", tuple(map(int, numbers)))
+        return Clause("clusters", tuple(map(_parse_cluster_id, numbers)))
 
     def attribute(self, name: str, value: str | None = "true") -> tuple[str, str | None]:
         # MANDATORY without a value means MANDATORY TRUE.
@@ -407,15 +475,14 @@ class SyntaxBuilder:
     def false_value(self) -> str:
         return "false"
 
-    def number_value(self, *sign_and_number: Any) -> str:
-        *sign, number = sign_and_number
-        return "".join(sign) + str(number.value)
+    def number_value(self, *sign_and_digits: Token) -> str:
+        return "".join(sign_and_digits).rstrip("lLfFdD")
 
     def text_value(self, token: Token) -> str:
         return _unquote_string(token)
 
     def cluster_id(self, number: Token) -> Clause:
-        return Clause("id", int(number))
+        return Clause("id", _parse_cluster_id(number))
 
     create_cluster = _make_statement_rule(CreateCluster)
 
@@ -480,16 +547,16 @@ class SyntaxBuilder:
         return ListStatement("CLUSTERS" if subject.upper() == "COLLECTIONS" else subject.upper())
 
     def browse_class(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClassTarget(name), None if limit is None else int(limit))
+        return Browse(ClassTarget(name), None if limit is None else _parse_row_count(limit))
 
     def browse_cluster(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClusterTarget(name), None if limit is None else int(limit))
+        return Browse(ClusterTarget(name), None if limit is None else _parse_row_count(limit))
 
     def load_record(self, rid: Token) -> LoadRecord:
         return LoadRecord(RID.parse(rid))
 
     def display_record(self, number: Token) -> DisplayRecord:
-        return DisplayRecord(int(number))
+        return DisplayRecord(_parse_row_count(number))
 
     def setting(self, name: str, value: str | None) -> SetSetting:
         return SetSetting(to_lower_case(name), value or "")
@@ -508,16 +575,16 @@ class SyntaxBuilder:
     is_null = IsNull
     is_defined = IsDefined
     member = MemberAccess
-    item = Subscript
+    item = _build_subscript
     field = Field
     subquery = Subquery
     arguments = _collect_children
 
     def or_(self, *operands: Expression) -> Expression:
-        return operands[0] if len(operands) == 1 else Or(operands)
+        return Or(operands)
 
     def and_(self, *operands: Expression) -> Expression:
-        return operands[0] if len(operands) == 1 else And(operands)
+        return And(operands)
 
     def is_not_null(self, operand: Expression) -> IsNull:
         return IsNull(operand, negated=True)
@@ -532,6 +599,10 @@ class SyntaxBuilder:
         comparator = Comparator(operator.upper())
         if comparator is Comparator.CONTAINS and isinstance(right, CONDITIONS):
             return ContainsWhere(left, right)
+        if isinstance(right, CONDITIONS):
+            raise StatementNotSupported(what=f"{comparator} with a condition", instead="")
+        if comparator is Comparator.INSTANCEOF and isinstance(right, Field):
+            right = Literal(right.name)
         return Comparison(comparator, left, right)
 
     def equal(self, left: Expression, right: Expression) -> Comparison:
@@ -550,10 +621,10 @@ class SyntaxBuilder:
         return Negative(operand) if sign == "-" else operand
 
     def attribute_member(self, base: Expression, name: Token) -> MemberAccess:
-        return MemberAccess(base, to_lower_case(name))
+        return MemberAccess(base, _check_attribute(name))
 
     def attribute_field(self, name: Token) -> Field:
-        return Field(to_lower_case(name))
+        return Field(_check_attribute(name))
 
     def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> MethodCall:
         return MethodCall(base, name, arguments)
@@ -580,7 +651,7 @@ class SyntaxBuilder:
         return Literal(_parse_float(token))
 
     def rid(self, token: Token) -> Literal:
-        return Literal(RID.parse(token))
+        return Literal(RID.parse(str(token)))
 
     def named_parameter(self, token: Token) -> Expression:
         return self._parameters.bind_named(token[1:])

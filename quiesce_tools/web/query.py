@@ -10,16 +10,23 @@ from typing import Any
 import grpc.aio
 
 from quiesce.client import AsyncClient
-from quiesce.errors import DeadlineExceeded, NotAuthenticated, ServerOverloaded
+from quiesce.errors import (
+    DeadlineExceeded,
+    FailedAfterChange,
+    MaxResponseBytesExceeded,
+    NotAuthenticated,
+    ServerOverloaded,
+    wrap_errors_after_change,
+)
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_STATEMENT_S, HTTP_STATEMENTS
-from quiesce.records import Document, RecordKind, decode_document, encode_columns, encode_document
+from quiesce.records import Document, RecordKind, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
-from quiesce_tools.web.record_json import convert_json_parameters
+from quiesce_tools.web.record_json import convert_json_parameters, decode_submitted_document
 from quiesce_tools.web.sessions import WebSessions
 
 QUERY_SERVICE = "quiesce.v1.Query"
@@ -64,7 +71,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 yield batch
 
     async def Command(self, request: query_pb2.CommandRequest, context: Context) -> query_pb2.CommandResponse:  # noqa: N802
-        """Run a statement that changes something."""
+        """Run a statement that changes something, or a script."""
 
         async def run_statement() -> query_pb2.CommandResponse:
             deadline_s = _compute_deadline_s()
@@ -76,7 +83,14 @@ class QueryService(query_pb2_grpc.QueryServicer):
                 for row in result.records
                 if isinstance(row, RecordRow)
             ]
-            return query_pb2.CommandResponse(count=result.count, created=created)
+            with wrap_errors_after_change("The database was changed", happened=result.has_changed):
+                response = query_pb2.CommandResponse(
+                    count=result.count, created=created, batches=result.batches, rows=map(row_to_message, result.rows)
+                )
+            if result.has_changed and response.ByteSize() > (limit := get_max_response_bytes(request)):
+                cause = MaxResponseBytesExceeded(limit=limit).message()
+                raise FailedAfterChange(change="The database was changed", cause=cause)
+            return response
 
         running = asyncio.create_task(run_statement())
         # If the caller has disconnected, asyncio would log an error that was never read.
@@ -173,8 +187,8 @@ def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     if not text:
         return [], {}
     if text.lstrip().startswith(b"["):
-        return convert_json_parameters(decode_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
-    return [], dict(convert_json_parameters(decode_document(text, where="`parameters`")))
+        return convert_json_parameters(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
+    return [], dict(convert_json_parameters(decode_submitted_document(text, where="`parameters`")))
 
 
 def row_to_message(row: Row) -> query_pb2.Row:
@@ -183,6 +197,9 @@ def row_to_message(row: Row) -> query_pb2.Row:
         return query_pb2.Row(body=encode_columns(_replace_rows_with_links(dict(row.items())), where="the row"))
     blob = row.kind is RecordKind.BLOB
     body = row.document["value"] if blob else encode_document(row.document)
+    if row.rid.position < 0:
+        # The transaction has not kept this new record, so it has no id.
+        return query_pb2.Row(body=body)
     return query_pb2.Row(id=row.rid.to_proto(), version=row.version, kind=row.kind.value, body=body)
 
 
