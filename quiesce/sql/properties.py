@@ -27,6 +27,7 @@ from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.rows import ComputedRow
 from quiesce.sql.syntax import Expression, Field, Literal, Select, Subquery, walk_expression
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import PropertyDefinition
 
 
@@ -219,8 +220,8 @@ def _parse_default(default: str, type_name: str) -> Expression:
     text = default.strip()
     if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
         return Literal(text[1:-1])
-    if text.lower() in _CONSTANT_DEFAULTS:
-        return Literal(_CONSTANT_DEFAULTS[text.lower()])
+    if (keyword := to_lower_case(text)) in _CONSTANT_DEFAULTS:
+        return Literal(_CONSTANT_DEFAULTS[keyword])
     is_text = type_name == "STRING"
     if _COMPUTED_DEFAULT.fullmatch(text) or (_COLLECTION_DEFAULT.fullmatch(text) and not is_text):
         return _parse_default_expression(text)

@@ -8,6 +8,8 @@ from collections.abc import Callable
 
 # After a pause, the stream may exceed the rate by this many seconds' worth of bytes.
 _BURST_S = 0.25
+# Python handles a signal that arrives just before a wait only after that wait. So a long wait has several parts.
+_MAX_WAIT_S = 0.5
 
 
 class Throttle:
@@ -27,7 +29,7 @@ class Throttle:
         self._lock = threading.Lock()
         self._changed = threading.Event()
         # This wait ends early when the rate changes.
-        self._sleep = sleep or self._changed.wait
+        self._sleep = sleep or (lambda delay_s: self._changed.wait(min(delay_s, _MAX_WAIT_S)))
         # The time at which all bytes taken so far are within the rate.
         self._paid_until = clock()
 

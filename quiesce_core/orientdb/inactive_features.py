@@ -9,6 +9,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.properties import check_default
 from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.orientdb.import_plan import ImportPlan
 from quiesce_core.schema.patterns import compile_pattern
@@ -46,7 +47,8 @@ def _join_names(names: Iterable[str]) -> str:
 
 
 def _list_subclasses(catalog: Catalog, parent: str) -> set[str]:
-    return {catalog.get_class(name).name for name in catalog.get_subclass_names(parent) if name != parent.lower()}
+    names = catalog.get_subclass_names(parent)
+    return {catalog.get_class(name).name for name in names if name != to_lower_case(parent)}
 
 
 def _describe_properties(catalog: Catalog) -> Iterator[str]:
