@@ -104,7 +104,7 @@ upgrade: $(BUILT) ## Build the last version, and exchange the nodes of a running
 .PHONY: interop
 interop: $(BUILT) ## Carry exports through Quiesce and the real OrientDB (Java, Maven), and compare; run the first programs in Go and Java; LARGE=1 for files over 1 MiB; SEEDS=500 databases with random writes, QUERIES=10000 and CHANGES=2000 generated statements, from SEED=1000
 	$(call say,interoperability with OrientDB$(,) Go and Java)
-	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/interop -n 2 --dist loadgroup
+	@LARGE=$(LARGE) $(BIN)/python -m pytest tests/interop -n 2 --dist loadgroup $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: interop-table
 interop-table: $(BUILT) ## The same for every file, and write docs/interop.md and docs/http.md
