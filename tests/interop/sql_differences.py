@@ -64,11 +64,12 @@ NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
 BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
 GRAPH_OPERANDS = "`out()` and the like before IN"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
-LOADED_LINKS = "a link of a linked record, after CONTAINS or compared with a text"
+LOADED_LINKS = "a link of a linked record, after CONTAINS, before IN and a subquery, or compared with a text"
+LINKED_KEYS = "`keys()` of a document in a linked record"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
-    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS,
+    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_KEYS,
 )  # fmt: skip
 
 _SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
@@ -108,6 +109,8 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
             )
         ):
             differences.add(LOADED_LINKS)
+        if operands and isinstance(operands[0], MemberAccess):
+            differences.update(_inspect_linked_values(operator, operands, [values[0] for values in rows]))
         if operator in (*_AGGREGATES, "GROUP", "ORDER"):
             differences.update(_inspect_column(operator, [values[0] for values in rows]))
     return differences
@@ -192,6 +195,15 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
         yield DEFINED_PATHS
     if operator == "INSTANCEOF" and operands[0] != Field("@this"):
         yield DEFINED_PATHS
+
+
+def _inspect_linked_values(operator: str, operands: tuple[Any, ...], values: list[Any]) -> Iterator[str]:
+    """Inspect the values of a first operand that follows a link. OrientDB gives them other Java classes."""
+    has_link = any(isinstance(value, RID) for value in values)
+    if operator in ("IN", "NOT IN") and isinstance(operands[1], Subquery) and has_link:
+        yield LOADED_LINKS
+    if operator == "keys" and any(isinstance(value, Document) for value in values):
+        yield LINKED_KEYS
 
 
 def flatten_value(value: Any) -> Iterator[Any]:
