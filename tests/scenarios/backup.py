@@ -15,7 +15,7 @@ from quiesce.v1 import backup_pb2, node_pb2
 from quiesce.v1.backup_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
 from tests.scenarios.cluster import Cluster
-from tests.scenarios.daemon import until
+from tests.scenarios.daemon import PATIENCE, until
 from tests.scenarios.people import DATABASE, contents
 
 PEOPLE = 4_000
@@ -65,7 +65,8 @@ class Backup(threading.Thread):
         return job
 
     def end(self, timeout_s: float = 60) -> backup_pb2.Job:
-        self.join(timeout_s)
+        # On a busy machine, each worker first gets almost no processor time.
+        self.join(PATIENCE * timeout_s)
         assert not self.is_alive(), "the backup hangs"
         return self.job
 

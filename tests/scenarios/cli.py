@@ -12,7 +12,7 @@ from pathlib import Path
 
 from quiesce.errors import QuiesceError
 from tests.paths import ROOT
-from tests.scenarios.daemon import Daemon, named_error
+from tests.scenarios.daemon import PATIENCE, Daemon, named_error
 from tests.scenarios.launcher import Forked
 
 
@@ -70,7 +70,7 @@ def quiesce(
                 command, cwd=directory, env=environment, stdin=given, stdout=output, stderr=errors
             )
         try:
-            code = process.wait(timeout_s)
+            code = process.wait(PATIENCE * timeout_s)
         except subprocess.TimeoutExpired:
             os.kill(process.pid, signal.SIGKILL)
             raise

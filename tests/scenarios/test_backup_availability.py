@@ -44,7 +44,7 @@ from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.metrics import scrape
 from tests.scenarios.raw import blocking_channel
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
 SHOP, EMPTY = "shop", "empty"
 ITEMS = 2_500

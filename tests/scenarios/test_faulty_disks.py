@@ -7,6 +7,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from quiesce import Client, create
 from quiesce.errors import DamagedStore, DiskFailed, ExitCode, OutOfService
@@ -87,6 +88,16 @@ def flip(path: Path, byte: int) -> None:
         file.write(bytes((value ^ 4,)))
 
 
+def compact_store(directory: Path) -> None:
+    """Rewrite all tables of a stopped node. Otherwise RocksDB may do that soon after the next start."""
+    options = CompactOptions()
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
+    store = Rdict(str(directory))
+    for name in Rdict.list_cf(str(directory)):
+        store.get_column_family(name).compact_range(None, None, options)
+    store.close()
+
+
 def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         node = cluster.followers()[0]
@@ -96,6 +107,8 @@ def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
         committed = client.admin.status(cluster.leader()).commit_index
         until(lambda: client.admin.status(node).applied_index >= committed, 30, "the node has all records")
         daemon.stop()
+        # The read must be the first to find the damage, not a compaction.
+        compact_store(cluster.data(node) / "store" / "store-1")
         table = max((cluster.data(node) / "store").rglob("*.sst"), key=lambda path: path.stat().st_size)
         flip(table, table.stat().st_size // 3)
         checked = quiesce("check", str(cluster.data(node)))
