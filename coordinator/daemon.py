@@ -21,6 +21,7 @@ from coordinator.config import CoordinatorConfig
 from coordinator.drills.drill import DrillTimeouts
 from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.monitoring.heartbeats import Heartbeats
 from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
@@ -122,11 +123,16 @@ async def serve(config: CoordinatorConfig) -> None:
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
-    while not stop.is_set():
-        await _serve_cluster(config, stop)
+    heartbeats = Heartbeats(config.heartbeats)
+    heartbeats_task = asyncio.create_task(heartbeats.run())
+    try:
+        while not stop.is_set():
+            await _serve_cluster(config, stop, heartbeats)
+    finally:
+        heartbeats_task.cancel()
 
 
-async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None:
+async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbeats: Heartbeats) -> None:
     """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
 
     def locate_repository(repository: str) -> str:
@@ -202,6 +208,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             copier.wake()
 
         scheduler.on_success = wake_after_backup
+        scheduler.on_published = heartbeats.report_snapshot
         retention_pb2_grpc.add_RetentionServicer_to_server(
             RetentionService(pruner=pruner, locate=locate_repository), server.grpc
         )

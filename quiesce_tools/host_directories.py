@@ -163,6 +163,11 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             # Not a table: a key that is added at the end of the file would belong to it.
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
             "",
+            "# Alarms: docs/guide/monitoring.md. Set them on all coordinators. Each value is a URL, or a file with it.",
+            '# webhook = "/etc/quiesce/webhook"',
+            "# This is called after each snapshot of the policy `nightly`. Its receiver notices if all hosts are down.",
+            '# heartbeats.nightly = "/etc/quiesce/heartbeat-nightly"',
+            "",
         )
     )
 

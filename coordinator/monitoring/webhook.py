@@ -23,7 +23,7 @@ from coordinator.schedule.policies import BackupPolicy, Notice, NoticeEvent, Run
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
 from quiesce.errors import QuiesceError, UnknownPolicy
 from quiesce.text import format_rfc3339
-from quiesce_core.daemon.http_post import post_json
+from quiesce_core.daemon.http_client import post_json
 
 log = structlog.get_logger("webhook")
 

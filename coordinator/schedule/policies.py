@@ -42,6 +42,11 @@ _MAX_REPOSITORIES = 8
 _ON_REQUEST = Schedule(name="", timing=FixedInterval(DAY_MS), retry=RunRetry(attempts=0))
 
 
+def is_policy_name(text: str) -> bool:
+    """Return whether a policy can have this name."""
+    return _NAME.fullmatch(text) is not None
+
+
 class RunKind(StrEnum):
     """The two kinds of runs that a policy has."""
 
@@ -174,7 +179,7 @@ class BackupPolicySpec(ScheduleSpec):
     retention: RetentionSettings = field(default_factory=RetentionSettings)
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.name):
+        if not is_policy_name(self.name):
             detail = f"`{self.name}` is not a valid policy name; use 1 to 64 letters, digits, `_` and `-`"
             raise InvalidRequest(detail=detail)
         if len(self.repositories) > _MAX_REPOSITORIES:

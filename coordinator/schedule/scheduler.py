@@ -190,6 +190,8 @@ class Scheduler:
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         jobs.on_ended.append(self.wake)
         drills.on_ended.append(self.wake)
+        # Called with the name of a policy and the id of its new snapshot. After a failure, the call is repeated.
+        self.on_published: Callable[[str, str], None] = lambda _policy_name, _snapshot_id: None
         # Called after a successful backup is recorded in its policy.
         self.on_success: Callable[[], None] = lambda: None
 
@@ -330,6 +332,8 @@ class Scheduler:
                 return await self._record_failure(entry, kind, error)
             entry.value = entry.value.with_event(self._clock(), f"the backup was {job.state}")
             return await self._end_run(entry, kind)
+        # Before the record: if this coordinator dies in between, the next one repeats the heartbeat.
+        self.on_published(entry.value.spec.name, job.snapshot_id)
         # The first repository may have changed since the backup began.
         if job.request.repository == self._locate(entry.value.spec.repository_names[0]):
             entry.value = replace(entry.value, last_snapshot_id=job.snapshot_id)

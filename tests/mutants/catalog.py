@@ -1441,8 +1441,15 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         "a-log-in-page-accepts-reports",
         breaks="reports of failed backups go to a page that answers every request, and nobody learns of them",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k accepted",
-        where="quiesce_core.daemon.http_post:post_json",
+        where="quiesce_core.daemon.http_client:_send_request",
         changes={"urllib.request.build_opener(_NoRedirect)": "urllib.request.build_opener()"},
+    ),
+    Mutant(
+        "an-old-snapshot-repeats-its-heartbeat",
+        breaks="the heartbeat continues while a cluster that accepts no writes makes no backups",
+        kill="pytest tests/unit/coordinator/monitoring/test_heartbeats.py -k one_heartbeat",
+        where="coordinator.monitoring.heartbeats:Heartbeats.report_snapshot",
+        changes={"self._last_snapshot_ids[policy_name] = snapshot_id": "pass"},
     ),
     Mutant(
         "an-interval-needs-no-time-zone",

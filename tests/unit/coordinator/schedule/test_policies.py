@@ -244,6 +244,8 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
     damaged = errors.DamagedObject(object="packs/1", repository="r", detail="its bytes do not fit its digest")
     cluster.fail["worker"] = [damaged] * 2
+    published: list[str] = []
+    coordinator.scheduler.on_published = lambda policy_name, _snapshot_id: published.append(policy_name)
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1, "failed")
     policy = await client.get("hourly")
@@ -258,10 +260,12 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     coordinator.at(START + HOUR + 30 * MINUTE)
     await asyncio.sleep(0.1)
     assert len(await list_job_ids(coordinator, "failed")) == 2
+    assert published == []
     coordinator.at(START + 2 * HOUR)
     await wait_for_jobs(coordinator, 1)
     policy = await client.get("hourly")
     assert (policy.failures, policy.alarm, policy.last_error) == (0, False, "")
+    assert published == ["hourly"]
 
 
 async def test_a_run_that_cannot_begin_fails_or_waits(
