@@ -21,8 +21,10 @@ from coordinator.config import CoordinatorConfig
 from coordinator.drills.drill import DrillTimeouts
 from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
+from coordinator.health.coordinators import CoordinatorRegistry
+from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
 from coordinator.monitoring.heartbeats import Heartbeats
-from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState
+from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState, build_condition_metrics
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
 from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
@@ -41,6 +43,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
     drill_pb2_grpc,
+    health_pb2_grpc,
     policy_pb2_grpc,
     retention_pb2_grpc,
     snapshot_pb2_grpc,
@@ -57,6 +60,8 @@ from quiesce_core.snapshot import build_snapshot_id
 log = structlog.get_logger()
 
 SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE]
+# These work on every coordinator, not only on the leader.
+STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE]
 # The daemon ends within five seconds of SIGTERM. Most of that time is for jobs, which the next coordinator continues.
 STOP_JOBS_S = 4.0
 STOP_CALLS_S = 0.5
@@ -143,13 +148,10 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
-        leadership = Leadership(
-            client,
-            # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
-            holder=f"{socket.gethostname()} {config.advertise or config.listen}",
-            address=config.advertise or config.listen,
-            clock_ms=lambda: read_clocks().mono_ms,
-        )
+        address = config.advertise or config.listen
+        # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
+        holder = f"{socket.gethostname()} {address}"
+        leadership = Leadership(client, holder=holder, address=address, clock_ms=lambda: read_clocks().mono_ms)
         jobs = BackupJobManager(
             client=client,
             repositories=repositories,
@@ -205,7 +207,8 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
 
         def wake_after_backup() -> None:
             pruner.wake()
-            copier.wake()
+            # After a repair, an operator runs the policy, and expects the copy at once.
+            copier.reset_backoff()
 
         scheduler.on_success = wake_after_backup
         scheduler.on_published = heartbeats.report_snapshot
@@ -236,18 +239,34 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
             )
 
         metrics = CoordinatorMetrics(fetch_state=fetch_metrics_state, is_leader=jobs.ready.is_set, clock=clock_ms)
+        registry = CoordinatorRegistry(client, holder=holder, address=address, is_leader=lambda: leadership.is_leader)
+        monitor = HealthMonitor(
+            client=client,
+            addresses=config.cluster,
+            address=address,
+            leadership=leadership,
+            registry=registry,
+            policies=policies,
+            list_repositories=snapshots.list_repositories,
+            read_spaces=spaces.read_free_space,
+            load_missing_counts=missing.load_missing_counts,
+            get_diverged_nodes=lambda: metrics.diverged_nodes,
+        )
+        health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
         await server.set_serving("", True)
-        for name in SERVICES:
-            await server.set_serving(name, False)
-        # Transfers work on every coordinator, not only on the leader.
-        await server.set_serving(TRANSFER_SERVICE, True)
-        port = await server.start([*SERVICES, TRANSFER_SERVICE])
+        for name in (*SERVICES, *STANDBY_SERVICES):
+            await server.set_serving(name, name in STANDBY_SERVICES)
+        port = await server.start([*SERVICES, *STANDBY_SERVICES])
         log.info("listening", address=config.listen, port=port, cluster=", ".join(config.cluster))
 
         async def collect_metrics() -> list[Metric]:
-            return [*await metrics.collect(), *build_request_metrics(server.requests)]
+            return [
+                *await metrics.collect(),
+                *build_condition_metrics(monitor.conditions),
+                *build_request_metrics(server.requests),
+            ]
 
         endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
         leader_loops = [
@@ -270,15 +289,17 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
         )
         divergence_task = asyncio.create_task(_report_divergence_health(metrics, server))
         drills_ready = asyncio.create_task(drills.make_ready())
+        monitor_task = asyncio.create_task(monitor.run())
         is_replaced = False
         try:
             with endpoint, report_ready_to_systemd():
-                await _wait_for_shutdown(stop, members_task, lease_task, leader_task, drills_ready)
+                await _wait_for_shutdown(stop, members_task, lease_task, leader_task, drills_ready, monitor_task)
             is_replaced = not stop.is_set()
         finally:
             log.info("stopping")
             if not is_replaced:
                 notify_systemd("STOPPING=1")
+            monitor_task.cancel()
             await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_JOBS_S))
             await leadership.release()
             for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):

@@ -51,7 +51,7 @@ MAX_THREADS = 16
 _RETRY_MS = 1_000
 # An answer that is only a warning is not worth a longer wait.
 _LOCK_DAYS_TIMEOUT_S = 5.0
-# `quiesce doctor` waits five seconds for the status of all repositories.
+# The health monitor waits six seconds for the status of all repositories.
 _STATUS_TIMEOUT_S = 3.0
 
 

@@ -313,17 +313,21 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshot_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
+        statuses = await self.list_repositories(self._locate(request.repository) if request.repository else None)
+        page_items, token = paginate(request, statuses, lambda status: status.name)
+        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+
+    async def list_repositories(self, location: str | None = None) -> list[snapshot_pb2.RepositoryStatus]:
+        """Return the state of all repositories, or of those at one address. Raises QuiesceError."""
         known_repositories = self._repositories.known_repositories
         await known_repositories.load()
-        selected = self._locate(request.repository) if request.repository else None
         routes = await self._pruner.list_copy_routes()
         statuses = (
             self._repositories.get_status(name, address, [source for source, target in routes if target == address])
             for name, address in known_repositories.configured.items()
-            if selected in (None, address)
+            if location in (None, address)
         )
-        page_items, token = paginate(request, await asyncio.gather(*statuses), lambda status: status.name)
-        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+        return await asyncio.gather(*statuses)
 
     async def AcceptRepository(
         self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context

@@ -43,7 +43,7 @@ from quiesce.v1.record_pb2 import (
 )
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
-from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code
+from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
 
 Part = CombineResponse.Part
 Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
@@ -161,9 +161,9 @@ class BatchExecutor:
         finally:
             seconds = (now := time.monotonic()) - started_s
             # Also if the caller gave up, but not for refusals: many fast ones would hide slow calls.
-            if counts_latency:
+            if counts_latency and (client_requests := sum(map(is_client_request, requests.values()))):
                 latencies = self._latencies.writes if kind == "write" else self._latencies.reads
-                latencies.record_latency(seconds, now, len(requests))
+                latencies.record_latency(seconds, now, client_requests)
             if kind:
                 self._record_metrics(kind, response, seconds, len(requests), context)
         return response

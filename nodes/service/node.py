@@ -32,7 +32,7 @@ from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.protection import Protection
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
-from quiesce_core.server.tls import read_certificate_expiry_s
+from quiesce_core.server.tls import read_certificate_expiry
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
@@ -96,7 +96,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             disk=node_pb2.DiskSpace(
                 free_bytes=self.watermark.free, reserve_bytes=self.watermark.reserve, full=self.watermark.full
             ),
-            certificate_expires_ms=int((read_certificate_expiry_s() or 0) * 1000),
+            **read_certificate_expiry()._asdict(),
             supported_level=LEVEL,
             cluster_level=self.state.level,
             clock_ms=clock_ms(),

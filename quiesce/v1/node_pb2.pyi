@@ -139,6 +139,8 @@ class NodeStatus(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
     SUPPORTED_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -167,6 +169,10 @@ class NodeStatus(_message.Message):
     version: _builtins.str
     certificate_expires_ms: _builtins.int
     """When the certificate of this node expires. 0: it has none."""
+    authority_expires_ms: _builtins.int
+    """When the first of the authorities in the chain of that certificate expires. 0: not known."""
+    certificate_name: _builtins.str
+    """The common name in that certificate."""
     supported_level: _builtins.int
     """The highest level that this node supports. 0: version 0.1.0, whose level is 1."""
     clock_ms: _builtins.int
@@ -225,6 +231,8 @@ class NodeStatus(_message.Message):
         history: _abc.Iterable[Global___StateChange] | None = ...,
         disk: Global___DiskSpace | None = ...,
         certificate_expires_ms: _builtins.int = ...,
+        authority_expires_ms: _builtins.int = ...,
+        certificate_name: _builtins.str = ...,
         supported_level: _builtins.int = ...,
         cluster_level: Global___ClusterLevel | None = ...,
         clock_ms: _builtins.int = ...,
@@ -238,7 +246,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

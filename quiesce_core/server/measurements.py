@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.calls import Context
 
 
@@ -145,6 +146,11 @@ BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0)
 _clock = time.monotonic
 
 
+def is_client_request(request: Any) -> bool:
+    """Return whether the latency of a request counts. A coordinator must not measure its own calls."""
+    return getattr(request, "database", "") != SYSTEM
+
+
 class MethodCounts:
     """The requests to one method."""
 
@@ -179,7 +185,7 @@ class MethodCounts:
             finally:
                 now = _clock()
                 self.count_requests(code, now - started_s)
-                if latencies is not None and code in _LATENCY_CODES:
+                if latencies is not None and code in _LATENCY_CODES and is_client_request(request):
                     latencies.record_latency(now - started_s, now)
 
         return measure_call

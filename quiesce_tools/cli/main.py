@@ -28,6 +28,7 @@ from quiesce_tools.cli.output import Output
 _COMMANDS = {
     "up": ("up:start_local_cluster", "Start a cluster on this machine, or prepare one on hosts."),
     "init": ("init:init_cluster", "Start a cluster on this machine, or prepare one on hosts."),
+    "status": ("status:show_status", "Show whether the cluster and its backups are healthy."),
     "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
     "databases": ("databases:databases_group", "List, create, show and drop databases."),
     "console": ("console.command:run_console", "Run SQL and other commands of OrientDB's console."),

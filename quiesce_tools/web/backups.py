@@ -106,7 +106,7 @@ class BackupReader:
             }
 
         return {
-            "answer": build_restore_headline(policies, snapshots, now_ms, inventory.repository_errors),
+            "answer": build_restore_headline(snapshots, inventory.repository_errors),
             "newest": newest and newest.id,
             "policies": [
                 *(

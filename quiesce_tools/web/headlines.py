@@ -1,6 +1,7 @@
 """The answers in the first line of the status page, and the calendar of backups. Pure functions.
 
 An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
+Answers state facts. What needs an operator is a condition of `coordinator.health`, which the page shows above them.
 """
 
 from __future__ import annotations
@@ -10,26 +11,20 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 
+from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration, format_node_ids, format_size
+from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration, format_node_ids
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.latency_pb2 import ClientWait
-from quiesce.v1.node_pb2 import Member, NodeRole, NodeStatus, ServingState
-from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.log_time import compute_lease_end_ms
-from quiesce_tools.json_forms import (
-    explain_blocked_level,
-    get_cluster_levels,
-    is_certificate_expiring,
-)
 
 CALENDAR_DAYS = 30
 # A run that starts this much later than planned is no missed run yet.
 _GRACE_MS = 10 * 60_000
-NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
 
 
 class Urgency(StrEnum):
@@ -64,25 +59,19 @@ def find_newest_snapshot(snapshots: Iterable[SnapshotSummary]) -> SnapshotSummar
 
 
 def build_restore_headline(
-    policies: Sequence[Policy],
-    snapshots: Sequence[SnapshotSummary],
-    now_ms: int,
-    repository_errors: Mapping[str, QuiesceError] | None = None,
+    snapshots: Sequence[SnapshotSummary], repository_errors: Mapping[str, QuiesceError] | None = None
 ) -> Headline:
-    """Return the time to which the cluster can be restored, and what is wrong with its backups.
+    """Return the time to which the cluster can be restored.
 
     `repository_errors` has the errors of repositories whose snapshots are unknown, by name.
     """
-    notes = [problem for policy in policies for problem in _describe_policy_problems(policy, now_ms)]
-    notes += [
+    notes: list[tuple[str | int, ...]] = [
         (f"The snapshots in {repository} are unknown: {error.message()}",)
         for repository, error in (repository_errors or {}).items()
     ]
     if damaged := [snapshot for snapshot in snapshots if snapshot.damage]:
         more = f" Other damaged snapshots: {len(damaged) - 1}." if len(damaged) > 1 else ""
         notes.append((f"Snapshot {damaged[0].id} is damaged: {damaged[0].damage}.{more}",))
-    if not policies:
-        notes.append(("No backup is scheduled. Create a policy: quiesce policies create",))
     newest = find_newest_snapshot(snapshots)
     if newest is None:
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
@@ -91,31 +80,12 @@ def build_restore_headline(
     verified_position_ms = max(
         (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
     )
-    level = Urgency.BAD if any(policy.alarm for policy in policies) else Urgency.WARN if notes else Urgency.GOOD
+    level = Urgency.WARN if notes or not newest.complete else Urgency.GOOD
     if newest.verified_ms:
         notes.append(("A test restore has verified this snapshot ", newest.verified_ms, "."))
     elif verified_position_ms:
         notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
-    else:
-        level = max(level, Urgency.WARN, key=list(Urgency).index)
-        notes.append(("No snapshot was ever verified by a test restore. Start one: quiesce drills run",))
     return Headline(level, (*parts, "."), tuple(notes))
-
-
-def _describe_policy_problems(policy: Policy, now_ms: int) -> Iterable[tuple[str | int, ...]]:
-    name = policy.spec.name
-    if policy.paused:
-        yield (f"Policy {name} is paused.",)
-    if policy.failures:
-        count = f"The last {policy.failures} backups" if policy.failures > 1 else "The last backup"
-        yield (f"{count} of policy {name} failed: {policy.last_error}",)
-    elif 0 < policy.next_ms < now_ms - _GRACE_MS:
-        yield (f"Policy {name} is overdue since ", policy.next_ms, ".")
-    for copies in policy.copies:
-        if copies.failures:
-            yield (f"Policy {name} cannot copy its snapshots to {copies.repository}: {copies.last_error}",)
-    if policy.drill.failures:
-        yield (f"The last test restore of policy {name} failed: {policy.drill.last_error}",)
 
 
 class DayState(StrEnum):
@@ -232,7 +202,7 @@ def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None)
 # --- Which node is out of service, and why?
 
 
-def build_nodes_headline(nodes: NodeStatuses, now_ms: int) -> Headline:
+def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     """Return which nodes do not serve clients, and why."""
     statuses = {member.node_id: status for member, status in nodes if isinstance(status, NodeStatus)}
     unreachable = [member.node_id for member, _ in nodes if member.node_id not in statuses]
@@ -258,15 +228,10 @@ def build_nodes_headline(nodes: NodeStatuses, now_ms: int) -> Headline:
         )
         parts.insert(0, (f"The cluster accepts no writes: {reason}.",))
         level = Urgency.BAD
-    notes = [note for node, status in statuses.items() for note in _describe_node_problems(node, status, now_ms)]
-    if notes and level is not Urgency.BAD:
-        level = Urgency.WARN
-    if not_upgraded := explain_blocked_level(*get_cluster_levels(nodes), (member.node_id for member, _ in nodes)):
-        notes.append((not_upgraded,))
     if not parts:
         summary = "The node serves clients." if len(nodes) == 1 else f"All {len(nodes)} nodes serve clients."
         parts = [(f"None. {summary}",)]
-    return Headline(level, parts[0], (*parts[1:], *notes))
+    return Headline(level, parts[0], tuple(parts[1:]))
 
 
 _STATE_TEXTS = {
@@ -294,15 +259,6 @@ def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:
         if _will_return_to_service(status)
         else (".",)
     )
-
-
-def _describe_node_problems(node: int, status: NodeStatus, now_ms: int) -> Iterable[tuple[str | int, ...]]:
-    """Yield what an operator has to do."""
-    if status.disk.full:
-        free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
-        yield (f"The disk of node {node} is full: {free} free, {reserved} reserved. It accepts no writes.",)
-    if is_certificate_expiring(status, now_ms):
-        yield (f"The certificate of node {node} expires at ", status.certificate_expires_ms, ". Renew it.")
 
 
 # --- What is in a snapshot, and what will be deleted next?

@@ -182,7 +182,7 @@ class WebServer:
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
         self._files = PageFiles()
-        self._status = StatusPage(coordinator)
+        self._status = StatusPage(cluster, coordinator)
         self.sessions = WebSessions()
         self._budget = MemoryBudget(address)
         self._pool = ThreadPoolExecutor(HTTP_STATEMENTS, "quiesce-statement")

@@ -21,15 +21,15 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
+from coordinator.health.report import fetch_health
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
-from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import Member, NodeStatus
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
@@ -90,13 +90,15 @@ class PageFiles:
 
 
 class StatusPage:
-    """The JSON that the page reads. `coordinator` has the addresses of the coordinators; empty: unknown."""
+    """The JSON that the page reads. The arguments are addresses. `coordinator` is empty if it is unknown."""
 
-    def __init__(self, coordinator: str) -> None:
+    def __init__(self, cluster: str, coordinator: str) -> None:
+        self._cluster = cluster
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
         self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
+            ("GET", "health"): self._read_health,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
             ("GET", "job"): self._read_job,
@@ -125,13 +127,18 @@ class StatusPage:
             detail = f"No answer within {STATUS_REQUEST_S} s."
             return _build_error_response(HTTPStatus.GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", detail)
 
+    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
+        client = request.session.client
+        report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        return health_to_json(report)
+
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
         statuses = await client.admin.statuses()
         commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
         return {
             "cluster_id": client.cluster_id,
-            "answer": build_nodes_headline(statuses, clock_ms()),
+            "answer": build_nodes_headline(statuses),
             "nodes": [_node_to_json(member, status, commit_index) for member, status in statuses],
         }
 

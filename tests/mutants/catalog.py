@@ -1418,9 +1418,9 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
     ),
     Mutant(
         "a-slow-answer-is-a-wrong-clock",
-        breaks="the doctor reports healthy clocks if the network is slow",
-        kill="pytest tests/unit/quiesce_tools/cli/test_doctor.py -k slow_response_is",
-        where="quiesce_tools.cli.doctor.cluster:check_clocks",
+        breaks="healthy clocks are reported as wrong if the network is slow",
+        kill="pytest tests/unit/coordinator/health/test_rules.py -k slow_response_is",
+        where="coordinator.health.rules:_check_clocks",
         changes={"abs(ahead_ms) - clock.error_ms": "abs(ahead_ms)"},
     ),
     Mutant(

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from quiesce import create
-from quiesce.rpc import tls
 from quiesce_core.repository.protection import KEY_FILE_VARIABLE
 from quiesce_tools.cli.main import run
 from tests.scenarios.cluster import Cluster
@@ -30,7 +29,6 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
     options, kit = {"certificates": str(tmp_path / "certs/daemon")}, tmp_path / "kit.toml"
     monkeypatch.setenv("QUIESCE_CERTIFICATES", options["certificates"])
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "cluster.key"))
-    monkeypatch.setattr(tls, "_process_credentials", None)
 
     def build_cluster(name: str, *, await_restore: bool) -> Cluster:
         cluster = Cluster(

@@ -10,10 +10,11 @@ from typing import Any
 
 import click
 
+from coordinator.health.state import explain_blocked_level, get_cluster_levels
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
-from quiesce.text import clock_ms, escape_to_single_line, format_exact_duration, format_size, format_time
+from quiesce.text import escape_to_single_line, format_exact_duration, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
@@ -27,7 +28,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import explain_blocked_level, fields_to_json, get_cluster_levels, is_certificate_expiring
+from quiesce_tools.json_forms import fields_to_json
 
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
 
@@ -88,9 +89,6 @@ def list_nodes(output: Output, cluster: str) -> None:
             elif status.disk.full:
                 free, reserved = (format_size(size) for size in (status.disk.free_bytes, status.disk.reserve_bytes))
                 output.print_message(f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved.")
-            elif is_certificate_expiring(status, clock_ms()):
-                expires = format_time(status.certificate_expires_ms)
-                output.print_message(f"The certificate of node {member.node_id} expires at {expires}. Renew it.")
 
 
 @nodes_group.command(name="level", cls=MutatingCommand)

@@ -1,7 +1,7 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { StatusIcon, fetchJson, usePolling } from "./common.js";
+import { CopyableCommand, StatusIcon, fetchJson, usePolling } from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
@@ -59,9 +59,24 @@ function LoginForm({ onLogIn }) {
   </form></main>`;
 }
 
+/** Everything that needs an operator, one line each. `quiesce status` shows the same. */
+function Conditions({ health }) {
+  const conditions = health.error
+    ? [{ severity: "error", summary: "The health of the cluster is not known.", detail: health.error.message }]
+    : health.data?.conditions ?? [];
+  return conditions.length > 0 && html`<section class="conditions" aria-label="Conditions">
+    ${conditions.map((condition) => html`<details key=${`${condition.kind} ${condition.subject}`}>
+      <summary><${StatusIcon} status=${condition.severity === "error" ? "bad" : "warn"} />
+        <span class="visually-hidden">${condition.severity}: </span>${condition.summary}</summary>
+      ${[condition.detail, condition.remedy].filter(Boolean).map((text) => html`<p>${text.replaceAll("`", "")}</p>`)}
+      ${condition.command && html`<${CopyableCommand} text=${condition.command} />`}
+    </details>`)}</section>`;
+}
+
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
   const activeView = VIEWS[viewName] ? viewName : "restore";
+  const health = usePolling("health", 5);
   const nodes = usePolling("nodes", 2);
   const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);
   const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
@@ -93,7 +108,8 @@ function Layout({ session, onLogOut }) {
     </nav>
     <p class="visually-hidden" role="status">${urgentViews.map((key) =>
       `${VIEWS[key].title} needs attention now. `)}</p>
-    <main><${VIEWS[activeView].view} route=${routeArguments} nodes=${nodes} backups=${backups} /></main>`;
+    <main><${Conditions} health=${health} />
+      <${VIEWS[activeView].view} route=${routeArguments} nodes=${nodes} backups=${backups} /></main>`;
 }
 
 function App() {

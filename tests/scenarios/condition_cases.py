@@ -1,0 +1,528 @@
+"""How each kind of condition is provoked for real on the production fixture, and ended by its printed remedy.
+
+A case is a generator. It causes the fault, and yields. `test_conditions.py` waits until all views report the
+condition, and sends it in. The case follows the remedy, and the test waits for the end. A case that must clean up
+yields once more before that. All cases share one site, which is healthy before and after each.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Callable, Collection, Generator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from coordinator.health.conditions import Condition, ConditionKind
+from nodes.store import keys
+from nodes.store.engine import INDEXES, META, RECORDS, Engine
+from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce.v1.peer_pb2 import RebuildProgress
+from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.production import NAME, POLICY, Host, Production
+
+Case = Generator[None, Condition, None]
+VIEWS = ("status", "doctor", "page", "metrics", "webhook")
+# A third repository: an encrypted directory. If the test may mount, it has a small disk, and so has node 3.
+LOCAL = "local"
+_EXTRA_POLICY = "extra"
+
+
+class ConditionCase(NamedTuple):
+    """A case, with the condition that it provokes. `{subnet}` in the subject stands for the subnet of the site."""
+
+    kind: ConditionKind
+    subject: str
+    provoke: Callable[[Production], Case]
+    # The views that can see the fault.
+    views: Collection[str]
+    # It leaves the site with other members or another authority.
+    runs_last: bool
+
+
+CASES: list[ConditionCase] = []
+
+
+def provokes(
+    kind: ConditionKind, subject: str = "", *, views: Collection[str] = VIEWS, runs_last: bool = False
+) -> Callable[[Callable[[Production], Case]], Callable[[Production], Case]]:
+    """Add the decorated function to CASES."""
+
+    def add_case(provoke: Callable[[Production], Case]) -> Callable[[Production], Case]:
+        CASES.append(ConditionCase(kind, subject, provoke, views, runs_last))
+        return provoke
+
+    return add_case
+
+
+def run_command(site: Production, condition: Condition) -> str:
+    """Run the command of a condition as the operator, and return its output."""
+    return run_printed(site, condition.command)
+
+
+def run_printed(site: Production, line: str, *options: str) -> str:
+    """Run a line of `quiesce` commands as a shell would."""
+    commands = [shlex.split(command) for command in line.split(" && ")]
+    assert all(command[0] == "quiesce" for command in commands), line
+    return "".join(site.run(*command[1:], *options) for command in commands)
+
+
+def find_commands(text: str) -> list[str]:
+    """Return the commands in backticks."""
+    return re.findall(r"`(quiesce [^`]*)`", text)
+
+
+def get_host(site: Production, number: int) -> Host:
+    return site.hosts[f"{site.subnet}.{number}"]
+
+
+def list_daemons(site: Production, role: str) -> list[Daemon]:
+    return [host.daemons[role] for host in site.hosts.values() if role in host.daemons]
+
+
+def get_local_repository(site: Production) -> Path:
+    return site.kit.parents[1] / "disk" / "repository"
+
+
+def verify_policy(site: Production) -> None:
+    """Give the policy of the site a snapshot, its copy, and a test restore."""
+    site.back_up()
+    site.run("drills", "run", "--policy", POLICY)
+
+
+def fill_disk(directory: Path, *, leave_fraction: float) -> Path:
+    """Write a file that leaves a part of a small disk free, and return it."""
+    if not directory.is_mount():
+        pytest.skip("needs root, and the right to mount a small tmpfs")
+    usage, file = shutil.disk_usage(directory), directory / "filler"
+    with file.open("wb") as stream:
+        os.posix_fallocate(stream.fileno(), 0, usage.free - int(leave_fraction * usage.total))
+    return file
+
+
+def edit_stores(site: Production, hosts: Collection[Host], edit: Callable[[Engine], None]) -> None:
+    """Change the stores of stopped nodes, after they have applied all writes so far."""
+    with site.connect_application() as client:
+        addresses = [f"{host.address}:7101" for host in site.hosts.values()]
+        index = max(client.admin.status(address).commit_index for address in addresses)
+        until(lambda: all(client.admin.status(address).applied_index >= index for address in addresses), 30, "applied")
+    for host in hosts:
+        host.daemons["node"].stop()
+        directory = find_current_directory(host.data / "store", StoreFileSystem())
+        assert directory is not None
+        engine = Engine(directory)
+        edit(engine)
+        engine.sync()
+        engine.close()
+    site.start(*(host.daemons["node"] for host in hosts))
+
+
+def write_to_store(engine: Engine, family: str, changes: dict[bytes, bytes | None]) -> None:
+    batch = engine.create_batch()
+    engine.add_changes(batch, {family: changes})
+    engine.write(batch)
+
+
+# --- Nodes
+
+
+@provokes(ConditionKind.CLUSTER_UNREACHABLE)
+def kill_all_nodes(site: Production) -> Case:
+    for node in list_daemons(site, "node"):
+        node.kill()
+    condition = yield
+    assert condition.remedy.startswith("Start the nodes")
+    site.start(*list_daemons(site, "node"))
+
+
+@provokes(ConditionKind.NO_LEADER)
+def kill_majority(site: Production) -> Case:
+    majority = list_daemons(site, "node")[:2]
+    for node in majority:
+        node.kill()
+    condition = yield
+    assert condition.remedy.startswith("Start a majority")
+    site.start(*majority)
+
+
+@provokes(ConditionKind.NODE_DOWN, "1")
+def suspend_node(site: Production) -> Case:
+    node = get_host(site, 1).daemons["node"]
+    node.pause()
+    condition = yield
+    assert condition.remedy.startswith("Start it")
+    node.kill()
+    site.start(node)
+
+
+@provokes(ConditionKind.NODE_NOT_SERVING, "2")
+def drain_node(site: Production) -> Case:
+    if site.run_json("nodes")["nodes"][1]["role"] == "leader":
+        site.run("nodes", "transfer-leader", "1")
+    site.run("nodes", "drain", "2", "--for", "1h")
+    run_command(site, (yield))
+
+
+@provokes(ConditionKind.NODE_DIVERGED, "3", runs_last=True)
+def change_record_in_store(site: Production) -> Case:
+    host = get_host(site, 3)
+    with site.connect_application() as client:
+        database_id, record = client.database("people").id, next(iter(client.scan("people", class_name="Person")))
+    key = keys.RECORD.pack(database_id, record.rid.cluster, record.rid.position)
+
+    def change_record(engine: Engine) -> None:
+        write_to_store(engine, RECORDS, {key: (engine.get(RECORDS, key) or b"").replace(b"erson ", b"ersom ")})
+
+    edit_stores(site, [host], change_record)
+    until(lambda: "diverged" in site.run("nodes") or not site.try_run("backup", "--full", "--node", "3"), 60, "noticed")
+    condition = yield
+    assert condition.remedy.startswith("Replace it")
+    # A node without data and without an id takes the place of the member at its address.
+    host.daemons["node"].stop()
+    shutil.rmtree(host.data)
+    config = host.config / "node.toml"
+    settings = re.sub(r"(?m)^(node_id|members|cluster_id|repository) = .*\n", "", config.read_text())
+    config.write_text(f'{settings}join = "{site.subnet}.1:7101"\npromote = true\n')
+    site.run("certs", "issue", "node", "--directory", f"{NAME}/certs")
+    shutil.copytree(site.operator / NAME / "certs/node", host.config / "certs/node-3", dirs_exist_ok=True)
+    site.start(host.daemons["node"])
+
+
+# Python runs this at its start. The wall clock of the process is then ahead for as long as a file exists.
+_FAST_CLOCK = """
+import os, time
+real_time_ns = time.time_ns
+time.time_ns = lambda: real_time_ns() + (20 * 10**9 if os.path.exists({flag!r}) else 0)
+time.time = lambda: time.time_ns() / 1e9
+"""
+
+
+@provokes(ConditionKind.CLOCK_SKEW, "2")
+def advance_clock(site: Production) -> Case:
+    host = get_host(site, 2)
+    node, flag = host.daemons["node"], host.root / "clock-is-ahead"
+    (host.root / "sitecustomize.py").write_text(_FAST_CLOCK.format(flag=str(flag)))
+    flag.touch()
+    node.stop()
+    through = ["env", f"PYTHONPATH={host.root}"]
+    fast_node = Daemon(node.arguments, node.log, through=through, directory=host.root, environment=host.environment)
+    host.daemons["node"] = fast_node
+    site.start(fast_node)
+    condition = yield
+    assert condition.remedy.startswith("Synchronize the clocks")
+    flag.unlink()
+
+
+@provokes(ConditionKind.UPGRADE_UNFINISHED)
+def hold_level(site: Production) -> Case:
+    site.run("nodes", "level", "--hold")
+    run_command(site, (yield))
+
+
+@provokes(ConditionKind.DISK_LOW, "3")
+def fill_disk_of_node(site: Production) -> Case:
+    file = fill_disk(get_host(site, 3).data.parent, leave_fraction=0.08)
+    condition = yield
+    assert condition.remedy.startswith("Free some space")
+    file.unlink()
+
+
+@provokes(ConditionKind.DUPLICATE_KEY, "names/User.name")
+def rebuild_index_with_duplicates(site: Production) -> Case:
+    """Leave the stores as an upgrade does after the old version has given two equal names different keys."""
+    with site.connect_application() as client:
+        database_id = client.create_database("names").id
+        for statement in (
+            "CREATE CLASS User", "CREATE PROPERTY User.name STRING", "ALTER PROPERTY User.name COLLATE ci",
+            "CREATE INDEX User.name UNIQUE", "INSERT INTO User SET name = 'Émile'",
+        ):  # fmt: skip
+            client.command("names", statement)
+        [index] = client.database("names").indexes
+    prefix = keys.INDEX.pack(database_id, index.id)
+    progress = RebuildProgress(records_end=keys.get_database_range(database_id)[1]).SerializeToString()
+
+    def delete_entry(engine: Engine) -> None:
+        write_to_store(
+            engine, INDEXES, {engine.open_cursor_at_end(INDEXES, keys.get_prefix_end(prefix)).rows.key(): None}
+        )
+
+    edit_stores(site, site.hosts.values(), delete_entry)
+    with site.connect_application() as client:
+        client.command("names", "INSERT INTO User SET name = 'émile'")
+    edit_stores(
+        site, site.hosts.values(), lambda engine: write_to_store(engine, META, {keys.REBUILD_PREFIX + prefix: progress})
+    )
+    condition = yield
+    assert condition.remedy.startswith("Change or delete one of the two records")
+    assert "mile" not in repr(condition)
+    with site.connect_application() as client:
+        client.command("names", "DELETE FROM " + re.findall(r"#\d+:\d+", condition.summary)[0])
+
+
+# --- Certificates
+
+
+def install_certificate(site: Production, name: str) -> None:
+    """Copy the files of a daemon, such as `node-1`, from the operator to its host."""
+    target = get_host(site, int(name[-1])).config / "certs" / name
+    shutil.copytree(site.operator / NAME / "certs" / name, target, dirs_exist_ok=True)
+
+
+def run_beside_certificates(site: Production, command: str) -> None:
+    """Run a command of `quiesce certs` as if in the directory that contains certs/."""
+    run_printed(site, command, "--directory", f"{NAME}/certs")
+
+
+def shorten_certificate(site: Production, name: str) -> Case:
+    run_beside_certificates(site, f"quiesce certs issue {name} --days 29")
+    install_certificate(site, name)
+    condition = yield
+    run_beside_certificates(site, condition.command)
+    install_certificate(site, re.findall(r"certs/(\S+) to", condition.remedy)[0])
+
+
+@provokes(ConditionKind.CERTIFICATE_EXPIRES, "3")
+def shorten_certificate_of_node(site: Production) -> Case:
+    return shorten_certificate(site, "node-3")
+
+
+@provokes(ConditionKind.CERTIFICATE_EXPIRES, "{subnet}.2:7100")
+def shorten_certificate_of_coordinator(site: Production) -> Case:
+    return shorten_certificate(site, "coordinator-2")
+
+
+def change_authority_end(directory: Path, expires: datetime) -> None:
+    """Give the authority in a directory of `quiesce certs` another end. Its key stays."""
+    old = x509.load_pem_x509_certificate((directory / "ca.crt").read_bytes())
+    key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    begins = min(old.not_valid_before_utc, expires - timedelta(days=1))
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, key.public_key(), old.serial_number, begins, expires, list(old.extensions)
+    )
+    (directory / "ca.crt").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+
+
+@provokes(ConditionKind.AUTHORITY_EXPIRES, runs_last=True)
+def shorten_authority(site: Production) -> Case:
+    authority = site.operator / NAME / "certs"
+    directories = [directory for host in site.hosts.values() for directory in (host.config / "certs").iterdir()]
+
+    def distribute_authority() -> None:
+        for file in (site.application_ca, *(directory / "ca.crt" for directory in directories)):
+            shutil.copy(authority / "ca.crt", file)
+
+    change_authority_end(authority, datetime.now(UTC) + timedelta(days=29))
+    distribute_authority()
+    run_beside_certificates(site, (yield).command)
+    distribute_authority()
+    for directory in directories:
+        # A node that has replaced another one has a new id.
+        name = x509.load_pem_x509_certificate((directory / "tls.crt").read_bytes()).subject.rfc4514_string()[3:]
+        run_beside_certificates(site, f"quiesce certs issue {name}")
+        shutil.copytree(authority / name, directory, dirs_exist_ok=True)
+    yield
+    site.run("kit", "write", str(site.kit), "--certs", str(authority))
+
+
+# --- Coordinators
+
+
+@provokes(ConditionKind.NO_COORDINATOR, views=("status", "doctor", "page"))
+def kill_all_coordinators(site: Production) -> Case:
+    for coordinator in list_daemons(site, "coordinator"):
+        coordinator.kill()
+    condition = yield
+    assert condition.remedy.startswith("Start a coordinator")
+    site.start(*list_daemons(site, "coordinator"))
+
+
+@provokes(ConditionKind.COORDINATOR_DOWN, "{subnet}.2:7100")
+def kill_coordinator(site: Production) -> Case:
+    coordinator = get_host(site, 2).daemons["coordinator"]
+    coordinator.kill()
+    condition = yield
+    assert condition.remedy.startswith("Start it")
+    site.start(coordinator)
+
+
+@provokes(ConditionKind.STATE_UNKNOWN, views=("status", "doctor"))
+def ask_without_right(site: Production) -> Case:
+    site.environment["QUIESCE_TOKEN"] = site.application_token
+    try:
+        condition = yield
+    finally:
+        del site.environment["QUIESCE_TOKEN"]
+    assert "role `monitor`" in condition.remedy
+
+
+# --- Backups
+
+
+def create_extra_policy(site: Production, *options: str, every: str = "1d") -> None:
+    site.run("policies", "create", _EXTRA_POLICY, "--every", every, "--retries", "0", *options)
+
+
+def delete_policy(site: Production, name: str = _EXTRA_POLICY) -> None:
+    site.run("policies", "delete", name, "--yes")
+
+
+@provokes(ConditionKind.NO_POLICY)
+def delete_all_policies(site: Production) -> Case:
+    delete_policy(site, POLICY)
+    run_command(site, (yield))
+    yield
+    site.run("policies", "update", POLICY, "--copy-to", "offsite")
+    verify_policy(site)
+
+
+@provokes(ConditionKind.POLICY_PAUSED, POLICY)
+def pause_policy(site: Production) -> Case:
+    site.run("policies", "pause", POLICY)
+    run_command(site, (yield))
+
+
+@provokes(ConditionKind.NO_SNAPSHOT, _EXTRA_POLICY)
+def create_policy(site: Production) -> Case:
+    create_extra_policy(site)
+    run_command(site, (yield))
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.SNAPSHOT_TOO_OLD, _EXTRA_POLICY)
+def wait_behind_slow_backup(site: Production) -> Case:
+    """Nothing fails here: the policy only waits."""
+    create_extra_policy(site, every="1m")
+    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    arguments = ["backup", "--full", "--rate-limit", "1"]
+    slow_backup = Daemon(arguments, site.operator / "slow.log", directory=site.operator, environment=site.environment)
+
+    def find_slow_job() -> str:
+        if not slow_backup.running:
+            slow_backup.start()
+        jobs = site.run_json("jobs")["jobs"]
+        return next((job["id"] for job in jobs if job["step"] == "snapshot" and not job["policy"]), "")
+
+    until(find_slow_job, 30, "the slow backup runs")
+    condition = yield
+    assert "cancel it" in condition.remedy
+    site.run("jobs", "cancel", find_slow_job())
+    run_command(site, condition)
+    yield
+    slow_backup.kill()
+    delete_policy(site)
+
+
+@provokes(ConditionKind.BACKUP_FAILED, _EXTRA_POLICY)
+def drop_database_of_policy(site: Production) -> Case:
+    site.run("databases", "create", "scratch")
+    create_extra_policy(site, "--database", "scratch")
+    site.run("databases", "drop", "scratch", "--yes")
+    assert site.try_run("policies", "run", _EXTRA_POLICY, "--wait").code
+    condition = yield
+    assert "scratch" in condition.detail
+    site.run("databases", "create", "scratch")
+    run_command(site, condition)
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.COPY_BEHIND, f"{_EXTRA_POLICY}/{LOCAL}")
+def unmount_copy_target(site: Production) -> Case:
+    # Without a backup, the next attempt would come much later.
+    create_extra_policy(site, "--repository", "offsite", "--copy-to", LOCAL, "--retry-pause", "1h")
+    site.run("repository", "accept", LOCAL, "--yes")
+    repository = get_local_repository(site)
+    hidden = repository.rename(repository.with_name("hidden"))
+    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    condition = yield
+    hidden.rename(repository)
+    run_command(site, condition)
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.DRILL_FAILED, _EXTRA_POLICY)
+def damage_snapshot(site: Production) -> Case:
+    create_extra_policy(site, "--repository", LOCAL)
+    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    packs = {file: file.read_bytes() for file in (get_local_repository(site) / "packs").rglob("*") if file.is_file()}
+    for file, content in packs.items():
+        file.write_bytes(bytes(len(content)))
+    assert site.try_run("drills", "run", "--policy", _EXTRA_POLICY).code
+    condition = yield
+    for command in (*find_commands(condition.remedy), condition.command):
+        run_printed(site, command)
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.DRILL_OVERDUE, _EXTRA_POLICY)
+def back_up_without_drill(site: Production) -> Case:
+    create_extra_policy(site)
+    site.run("policies", "run", _EXTRA_POLICY, "--wait")
+    run_command(site, (yield))
+    yield
+    delete_policy(site)
+
+
+# --- Repositories
+
+
+@provokes(ConditionKind.REPOSITORY_UNUSABLE, LOCAL)
+def wipe_repository(site: Production) -> Case:
+    shutil.rmtree(get_local_repository(site))
+    create, accept = find_commands((yield).remedy)
+    run_printed(site, create, "--key-file", str(get_host(site, 1).config / "repository.key"))
+    run_printed(site, accept, "--yes")
+    yield
+    site.run(
+        "kit", "write", str(site.kit), "--repository", f"{LOCAL}={get_local_repository(site)}", *format_key_option(site)
+    )
+
+
+def format_key_option(site: Production) -> list[str]:
+    return ["--key-file", str(get_host(site, 1).config / "repository.key")]
+
+
+@provokes(ConditionKind.REPOSITORY_LOW, LOCAL)
+def fill_disk_of_repository(site: Production) -> Case:
+    file = fill_disk(get_local_repository(site).parent, leave_fraction=0.05)
+    condition = yield
+    assert condition.remedy.startswith("Free some space")
+    file.unlink()
+
+
+@provokes(ConditionKind.SNAPSHOT_MISSING, LOCAL)
+def delete_manifest(site: Production) -> Case:
+    def lose_snapshot() -> bool:
+        snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]
+        # The coordinator looks after each backup. It must have seen the snapshot before.
+        site.run("backup")
+        for file in (get_local_repository(site) / "snapshots").rglob(f"{snapshot_id}*"):
+            file.unlink()
+        site.run("backup")
+        return snapshot_id in site.try_run("snapshots", "--repository", LOCAL).output
+
+    until(lose_snapshot, 60, "a snapshot is missing")
+    condition = yield
+    listing = site.try_run(*shlex.split(condition.command)[1:], "--output", "json").output
+    for snapshot in json.loads(listing.splitlines()[-1])["snapshots"]:
+        if snapshot["damage"]:
+            run_printed(site, find_commands(snapshot["damage"])[-1], "--yes")
+
+
+@provokes(ConditionKind.KIT_OUTDATED, "offsite")
+def rotate_keys(site: Production) -> Case:
+    site.run("repository", "keys", "rotate", site.offsite, str(site.kit), "--yes", *format_key_option(site))
+    run_command(site, (yield))
