@@ -50,7 +50,7 @@ class CoordinatorConfig:
     cluster: Sequence[str]
     # Empty: no metrics endpoint.
     metrics: str
-    # The address for reports about backups. It may contain a secret. Empty: no reports.
+    # The address for reports of conditions. It may contain a secret. Empty: no reports.
     webhook: str
     # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
     heartbeats: Mapping[str, str]
@@ -158,7 +158,7 @@ KEYS = (
     ),
     ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
     ConfigKey("webhook", _parse_secret_url, "",
-        "URL for reports of failed and missed backups, or a file with it.", "URL"),
+        "URL for alerts, such as missed backups, or a file with it.", "URL"),
     ConfigKey("heartbeats", _parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
     ConfigKey(
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",

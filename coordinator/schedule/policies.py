@@ -215,28 +215,6 @@ class BackupPolicySpec(ScheduleSpec):
         return replace(self.retention, zone=self.zone)
 
 
-class NoticeEvent(StrEnum):
-    """What the webhook reports about the runs of a policy."""
-
-    NONE = ""
-    # All attempts of a run have failed.
-    FAILED = "failed"
-    # A run is overdue.
-    MISSED = "missed"
-    RECOVERED = "recovered"
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """The last report to the webhook, and the state of the runs at that time."""
-
-    event: NoticeEvent = NoticeEvent.NONE
-    # When the trouble was first reported.
-    since_ms: int = 0
-    last_success_ms: int = 0
-    failures: int = 0
-
-
 @dataclass(frozen=True, slots=True)
 class PolicyRuns:
     """The backups of a policy, or its drills: their timetable, the latest run, and the latest results."""
@@ -248,7 +226,6 @@ class PolicyRuns:
     last_error: str = ""
     # Runs are due from this time on: when the policy was created, resumed, or got another schedule.
     since_ms: int = 0
-    notice: Notice = Notice()
 
     def restart_schedule(self, now_ms: int) -> PolicyRuns:
         """Return the state under a new schedule, or after a pause. Earlier times do not count as missed."""

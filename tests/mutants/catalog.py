@@ -1461,8 +1461,22 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
     Mutant(
         "only-the-first-failure-is-reported",
         breaks="the webhook is silent about the second night without a backup",
-        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k failure_is_reported",
-        where="coordinator.monitoring.webhook:find_due_notice",
-        changes={"max(last_notice.failures, policy.get_schedule(kind).retry.attempts)": "1 if not is_firing else 99"},
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k daily",
+        where="coordinator.monitoring.alerts:AlertTracker.find_due_alerts",
+        changes={"abs(now.unix_ms - alert.sent_ms) >= REPEAT_MS": "False"},
+    ),
+    Mutant(
+        "unknown-counts-as-resolved",
+        breaks="a coordinator that loses its cluster reports the end of all alerts",
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k without_the_cluster",
+        where="coordinator.monitoring.alerts:AlertTracker._find_resolved_alerts",
+        changes={"kind in BLINDING_KINDS": "False"},
+    ),
+    Mutant(
+        "coordinators-ignore-each-other",
+        breaks="each coordinator reports each condition",
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k reported_once",
+        where="coordinator.monitoring.webhook:Webhook.report_conditions",
+        changes={"peer_alerts=self._peer_alerts": "peer_alerts=()"},
     ),
 )
