@@ -130,14 +130,22 @@ async def serve(config: CoordinatorConfig) -> None:
         loop.add_signal_handler(signal_number, stop.set)
     heartbeats = Heartbeats(config.heartbeats)
     heartbeats_task = asyncio.create_task(heartbeats.run())
+    webhook = Webhook(config.webhook, coordinator=_get_own_name(config), clock=read_clocks) if config.webhook else None
     try:
         while not stop.is_set():
-            await _serve_cluster(config, stop, heartbeats)
+            await _serve_cluster(config, stop, heartbeats, webhook)
     finally:
         heartbeats_task.cancel()
 
 
-async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbeats: Heartbeats) -> None:
+def _get_own_name(config: CoordinatorConfig) -> str:
+    # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
+    return f"{socket.gethostname()} {config.advertise or config.listen}"
+
+
+async def _serve_cluster(
+    config: CoordinatorConfig, stop: asyncio.Event, heartbeats: Heartbeats, webhook: Webhook | None
+) -> None:
     """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
 
     def locate_repository(repository: str) -> str:
@@ -148,9 +156,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
-        address = config.advertise or config.listen
-        # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
-        holder = f"{socket.gethostname()} {address}"
+        address, holder = config.advertise or config.listen, _get_own_name(config)
         leadership = Leadership(client, holder=holder, address=address, clock_ms=lambda: read_clocks().mono_ms)
         jobs = BackupJobManager(
             client=client,
@@ -250,6 +256,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
             list_repositories=snapshots.list_repositories,
             read_spaces=spaces.read_free_space,
             load_missing_counts=missing.load_missing_counts,
+            expected_policies=list(config.heartbeats),
             get_diverged_nodes=lambda: metrics.diverged_nodes,
         )
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
@@ -273,9 +280,6 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
             jobs.run_as_leader, scheduler.run,
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
         ]  # fmt: skip
-        if config.webhook:
-            webhook = Webhook(config.webhook, policies=policies, cluster_id=lambda: client.cluster_id, clock=clock_ms)
-            leader_loops.append(lambda: webhook.run(jobs.ready))
         audit_task = (
             asyncio.create_task(server.authorizer.audit.run(client.audit.append))
             if server.authorizer is not None
@@ -289,7 +293,7 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event, heartbe
         )
         divergence_task = asyncio.create_task(_report_divergence_health(metrics, server))
         drills_ready = asyncio.create_task(drills.make_ready())
-        monitor_task = asyncio.create_task(monitor.run())
+        monitor_task = asyncio.create_task(_monitor_and_report(monitor, webhook, client, leadership))
         is_replaced = False
         try:
             with endpoint, report_ready_to_systemd():
@@ -327,6 +331,16 @@ async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[Non
                 task.result()
     finally:
         stopping.cancel()
+
+
+async def _monitor_and_report(
+    monitor: HealthMonitor, webhook: Webhook | None, client: AsyncClient, leadership: Leadership
+) -> None:
+    """Keep the conditions up to date, and send them to the webhook. This runs whether or not the coordinator leads."""
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(monitor.run())
+        if webhook is not None:
+            tasks.create_task(webhook.run(monitor, client, lambda: leadership.is_leader))
 
 
 async def _report_divergence_health(metrics: CoordinatorMetrics, server: RpcServer) -> None:

@@ -54,6 +54,7 @@ class ConditionKind(StrEnum):
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
     STATE_UNKNOWN = "state-unknown", Topic.COORDINATOR
     NO_POLICY = "no-policy", Topic.BACKUPS
+    POLICY_MISSING = "policy-missing", Topic.BACKUPS
     POLICY_PAUSED = "policy-paused", Topic.BACKUPS
     NO_SNAPSHOT = "no-snapshot", Topic.BACKUPS
     SNAPSHOT_TOO_OLD = "snapshot-too-old", Topic.BACKUPS

@@ -57,6 +57,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: asks the repositories for their states.
         read_spaces: returns the free space by the name of the repository.
         load_missing_counts: returns the number of missing snapshots by the name of the repository.
+        expected_policies: the names of the policies that have a heartbeat.
         get_diverged_nodes: returns the nodes that differed in their last verification.
 
     Attributes:
@@ -78,6 +79,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: Callable[[], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
+        expected_policies: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
     ) -> None:
         async def load_policies() -> list[BackupPolicy]:
@@ -103,7 +105,7 @@ class HealthMonitor(ConditionsServicer):
         self._wake_event = asyncio.Event()
         # Set at the end of the next refresh that begins.
         self._next_refresh_ended = asyncio.Event()
-        self.state = HealthState(now_ms=clock_ms(), observer=address)
+        self.state = HealthState(now_ms=clock_ms(), observer=address, expected_policies=expected_policies)
         self.conditions: Sequence[Condition] = (_NOT_READ_YET,)
         self.refreshed = asyncio.Event()
         self.on_refreshed: list[Callable[[], None]] = []

@@ -257,6 +257,12 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
             Kind.NO_POLICY, "", _ERROR, "No backup is scheduled.", "Create a policy.",
             'quiesce policies create nightly --cron "30 2 * * *" --drill-cron "0 4 * * 0"',
         )  # fmt: skip
+    for name in sorted({*state.expected_policies} - {policy.spec.name for policy in state.policies}):
+        yield Condition(
+            Kind.POLICY_MISSING, name, _ERROR, f"Policy {name} has a heartbeat, but does not exist.",
+            f"Create it. Or correct `heartbeats.{name}` in the configuration, and restart the coordinators.",
+            f'quiesce policies create {name} --cron "30 2 * * *"',
+        )  # fmt: skip
     for policy in state.policies:
         yield from _check_backups(policy, state.now_ms)
         yield from _check_copies(policy, state.now_ms)

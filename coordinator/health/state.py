@@ -60,6 +60,8 @@ class HealthState:
     read_error: QuiesceError | None = None
     # None: they were never read.
     policies: Sequence[BackupPolicy] | None = None
+    # The names of the policies that have a heartbeat in the configuration.
+    expected_policies: Collection[str] = ()
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
     # By the name of the repository: its free space, and the number of snapshots that have disappeared.

@@ -385,6 +385,26 @@ def delete_all_policies(site: Production) -> Case:
     verify_policy(site)
 
 
+@provokes(ConditionKind.POLICY_MISSING, "mistyped")
+def configure_heartbeat_without_policy(site: Production) -> Case:
+    def restart_coordinators(configs: dict[Path, str]) -> None:
+        for file, text in configs.items():
+            file.write_text(text)
+        for coordinator in list_daemons(site, "coordinator"):
+            coordinator.stop()
+        site.start(*list_daemons(site, "coordinator"))
+        site.wait_for_coordinator()
+
+    configs = {file: file.read_text() for host in site.hosts.values() for file in host.config.glob("coordinator.toml")}
+    restart_coordinators(
+        {file: f'heartbeats.mistyped = "http://127.0.0.1:9"\n{text}' for file, text in configs.items()}
+    )
+    run_command(site, (yield))
+    yield
+    site.run("policies", "delete", "mistyped", "--yes")
+    restart_coordinators(configs)
+
+
 @provokes(ConditionKind.POLICY_PAUSED, POLICY)
 def pause_policy(site: Production) -> Case:
     site.run("policies", "pause", POLICY)

@@ -34,6 +34,7 @@ class Site:
         self.receiver = receiver
         self.time_ms = 1_795_046_400_000
         self.cluster: Any = FakeCluster()
+        self.cluster.cluster_id = "c1"
         self.webhooks: dict[str, Webhook] = {}
         self.restart("a")
         self.restart("b")
