@@ -164,8 +164,6 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
             issue_certificate(site.production.operator / NAME / "certs", directory.name, directory, days=days)
 
     issue_certificates(10 / 86_400)
-    # Connections that are open keep the certificate that they began with.
-    site.restart_coordinators()
     yield
     issue_certificates(365)
 
