@@ -1477,6 +1477,6 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="each coordinator reports each condition",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k reported_once",
         where="coordinator.monitoring.webhook:Webhook.report_conditions",
-        changes={"peer_alerts=self._peer_alerts": "peer_alerts=()"},
+        changes={"self._peer_alerts": "()"},
     ),
 )
