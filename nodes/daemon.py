@@ -104,7 +104,7 @@ async def run_daemon(config: NodeConfig) -> None:
     elif identity.removed:
         raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
     # Open both ports before the directory is locked: if an address is in use, nothing must be written.
-    server, peer_server = _open_client_server(config), PeerServer(to_internal_address(config.listen))
+    server, peer_server = _open_client_server(config), PeerServer(config.node_id, to_internal_address(config.listen))
     await peer_server.start()
     try:
         data.lock()

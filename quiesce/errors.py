@@ -750,6 +750,10 @@ class WrongCertificate(QuiesceError, status=Status.PERMISSION_DENIED, scope=Scop
     """Node {node_id} has the certificate of `{name}`. Issue one with the name node-{node_id}: `quiesce certs issue`."""
 
 
+class WrongNode(QuiesceError, status=Status.FAILED_PRECONDITION, scope=Scope.NODE):
+    """Node {actual} answers at {address}, not node {expected}. Compare `members` in the configurations of the nodes."""
+
+
 class PeersUnreachable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
     """The cluster has no leader: no majority of {members} was reached within {seconds:duration}. Start the other nodes,
     or check their addresses.

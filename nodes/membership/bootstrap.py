@@ -227,7 +227,7 @@ async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResp
     request = MeetRequest(initial_member_ids=sorted(identity.members))
     try:
         return await call_peer(
-            address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
+            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
         )
     except QuiesceError as error:
         return error

@@ -180,6 +180,7 @@ class CheckpointSender:
         try:
             address = self._get_address(peer_id)
             received = await call_peer(
+                peer_id,
                 address,
                 PeerHello.METHOD_OFFER_STATE,
                 self._hello,
@@ -187,7 +188,7 @@ class CheckpointSender:
                 ReceivedState,
                 timeout_s=stall_s,
             )
-            async with open_peer_call(address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
+            async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
                 header = StateChunk.Header(
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
                 )

@@ -196,6 +196,7 @@ class Peers:
         else:
             try:
                 response = await call_peer(
+                    leader,
                     to_internal_address(address),
                     PeerHello.METHOD_GET_ACKNOWLEDGED,
                     self.hello,
@@ -469,7 +470,7 @@ class PeerLink:
             connected_at = None
             try:
                 address = to_internal_address(self.address)
-                async with open_peer_call(address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
+                async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
                     connected_at = clock()
                     call.ended.add_done_callback(lambda _: self._wakeup.set())
                     while True:

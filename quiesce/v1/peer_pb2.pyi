@@ -30,7 +30,7 @@ class PeerHello(_message.Message):
     """What the nodes of one cluster send each other through their internal ports, and what the log contains. Clients do not
     need it. How these messages travel: see docs/formats/internal-port.md.
 
-    The first message of each connection: what is called, and who calls.
+    The first message of each connection: what is called, who calls, and whom.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -89,6 +89,7 @@ class PeerHello(_message.Message):
     FROM_NODE_ID_FIELD_NUMBER: _builtins.int
     FROM_ADDRESS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    TO_NODE_ID_FIELD_NUMBER: _builtins.int
     method: Global___PeerHello.Method.ValueType
     cluster_id: _builtins.str
     """With METHOD_MEET: the name of the cluster, because a new cluster has no id yet."""
@@ -99,6 +100,8 @@ class PeerHello(_message.Message):
     """
     level: _builtins.int
     """The highest command level that the caller supports. 0: version 0.1.0, whose level is 1."""
+    to_node_id: _builtins.int
+    """The node that the caller expects at this address. Any other node refuses the call. 0: a version before 0.3.0."""
     def __init__(
         self,
         *,
@@ -107,10 +110,11 @@ class PeerHello(_message.Message):
         from_node_id: _builtins.int = ...,
         from_address: _builtins.str = ...,
         level: _builtins.int = ...,
+        to_node_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "from_address", b"from_address", "from_node_id", b"from_node_id", "level", b"level", "method", b"method"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "from_address", b"from_address", "from_node_id", b"from_node_id", "level", b"level", "method", b"method", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
