@@ -187,8 +187,8 @@ KEYS = (
     ),
     ConfigKey("drain_timeout", _parse_timeout, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
     ConfigKey("checkpoint_timeout", _parse_timeout, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
-    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot.", DURATION,
-        rare=True),
+    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot or repository.",
+        DURATION, rare=True),
     ConfigKey("publish_timeout", _parse_timeout, "10m", "Maximum time to lock and to publish a snapshot.",
         DURATION, rare=True),
     ConfigKey(

@@ -62,8 +62,11 @@ log = structlog.get_logger()
 SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE]
 # These work on every coordinator, not only on the leader.
 STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE]
-# The daemon ends within five seconds of SIGTERM. Most of that time is for jobs, which the next coordinator continues.
-STOP_JOBS_S = 4.0
+# The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
+# coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
+STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
+STOP_DRILLS_S = 4.0
+_MIN_RELEASE_S = 0.3
 STOP_CALLS_S = 0.5
 # If a transfer cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
 STOP_TRANSFERS_S = 2.0
@@ -146,13 +149,15 @@ def _get_own_name(config: CoordinatorConfig) -> str:
 async def _serve_cluster(
     config: CoordinatorConfig, stop: asyncio.Event, heartbeats: Heartbeats, webhook: Webhook | None
 ) -> None:
-    """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
+    """Serve one life of the cluster: until `stop` is set, or until a descendant has taken its addresses."""
 
     def locate_repository(repository: str) -> str:
         return resolve_repository(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator", **get_daemon_credentials()) as client:
-        known_repositories = KnownRepositories(client, config.repositories, config.profiled_addresses)
+        known_repositories = KnownRepositories(
+            client, config.repositories, config.profiled_addresses, config.timeouts.stall_ms / 1000
+        )
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
@@ -304,8 +309,7 @@ async def _serve_cluster(
             if not is_replaced:
                 notify_systemd("STOPPING=1")
             monitor_task.cancel()
-            await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_JOBS_S))
-            await leadership.release()
+            await _hand_over_work(jobs, drills, leadership)
             for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):
                 task.cancel()
             await server.stop(STOP_CALLS_S)
@@ -315,6 +319,13 @@ async def _serve_cluster(
                 await asyncio.wait([audit_task])
             if not is_replaced or stop.is_set():
                 schedule_forced_exit()
+
+
+async def _hand_over_work(jobs: BackupJobManager, drills: RestoreDrills, leadership: Leadership) -> None:
+    """Leave the jobs to the next coordinator, interrupt a drill, and release the leadership."""
+    deadline_s = time.monotonic() + HAND_OVER_S
+    await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_DRILLS_S))
+    await leadership.release(max(deadline_s - time.monotonic(), _MIN_RELEASE_S))
 
 
 async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:

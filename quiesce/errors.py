@@ -326,7 +326,8 @@ class OutcomeForgotten(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
     """This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was restored
-    from a snapshot or installed again.
+    from a snapshot or installed again. To use this cluster, restart the coordinator or program that expects the
+    other one.
     """
 
 
@@ -514,6 +515,12 @@ class RepositoryUnusable(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Repository {repository} cannot be used: {detail}."""
 
 
+class RepositoryStalled(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} has not answered for {seconds:duration}. Repair its mount or its server. If it answers
+    again and this error stays, restart the coordinator.
+    """
+
+
 class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
     """Repository {repository} does not exist: {detail}."""
 
@@ -570,8 +577,8 @@ class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):
-    """The coordinator cannot use repository {repository} now: {running} earlier calls to repositories have not ended.
-    Try again after {retry_ms} ms. If the error stays, check whether the file systems of the repositories respond.
+    """The coordinator cannot use repository {repository} now: {running} earlier calls to it have not ended.
+    Try again after {retry_ms} ms. If the error stays, check whether its file system responds.
     """
 
 

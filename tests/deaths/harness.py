@@ -43,7 +43,7 @@ class CrashHarness:
             coordinator_options={
                 "lease": f"{LEASE_S:g}s",
                 "recover-timeout": "30s",
-                "stall-timeout": "10s",
+                "stall-timeout": "30s",
                 "drill-directory": str(directory / "drills"),
             },
         )

@@ -163,6 +163,27 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         changes={"keyring.master_keys[: len(master_keys)] != master_keys": "False"},
     ),
     Mutant(
+        "hanging-repository-has-no-deadline",
+        breaks="P19: a copy to a repository that hangs never fails",
+        kill="pytest tests/unit/coordinator/repositories/test_stalls.py -k stalled_copy",
+        where="coordinator.repositories.access:RepositoryThreads.run",
+        changes={"stalled and stalled == suspects": "False"},
+    ),
+    Mutant(
+        "repositories-share-their-threads",
+        breaks="a repository that hangs takes the threads of all others",
+        kill="pytest tests/unit/coordinator/repositories/test_stalls.py -k only_its_own_threads",
+        where="coordinator.repositories.access:RepositoryThreads.run",
+        changes={"self._threads[location]": 'self._threads[""]'},
+    ),
+    Mutant(
+        "any-node-accepts-a-call",
+        breaks="after two nodes have exchanged addresses, messages reach the wrong one for ever",
+        kill="pytest tests/unit/nodes/raft/test_peers.py -k another_node_answers",
+        where="nodes.raft.transport:IncomingCall.check_receiver",
+        changes={"self.caller.to_node_id not in (0, node_id)": "False"},
+    ),
+    Mutant(
         "publishing-trusts-the-repository",
         breaks="a snapshot is published in a repository that was replaced during the backup",
         kill="pytest tests/unit/coordinator/repositories/test_known_repositories.py -k replaced",

@@ -286,3 +286,12 @@ def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() ->
     # The daemon's event loop refuses writes to a closed connection, and that of other tests does not.
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(send_late())
+
+
+async def test_unresolved_name_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_to_resolve(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(asyncio, "open_connection", fail_to_resolve)
+    with pytest.raises(Unavailable, match="its name cannot be resolved: Temporary failure"):
+        await call_peer(2, "db2.test:17101", PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=1)

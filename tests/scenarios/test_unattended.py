@@ -1,0 +1,70 @@
+"""Things that happen to a cluster that runs for years: a repository hangs, addresses change, daemons are stopped."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from quiesce.addresses import format_members
+from quiesce.v1 import backup_pb2
+from tests.scenarios.backup import PEOPLE, SLOW, Backup
+from tests.scenarios.cluster import Cluster
+from tests.scenarios.daemon import until
+from tests.scenarios.people import make_database
+from tests.scenarios.production import POLICY, Production
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+def test_hanging_repository_does_not_stop_retention_in_another(production: Production) -> None:
+    def count_local_snapshots() -> int:
+        return sum(snapshot.get("policy") == "local" for snapshot in production.run_json("snapshots")["snapshots"])
+
+    production.run("policies", "create", "local", "--every", "1d", "--keep-last", "1")
+    production.back_up()
+    production.offsite_s3.send_signal(signal.SIGSTOP)
+    try:
+        for _ in range(3):
+            snapshot_id = production.run_json("policies", "run", POLICY, "--wait")["snapshot"]["id"]
+            production.run("policies", "run", "local", "--wait")
+            # The deadline of the other repository is longer than this wait.
+            until(lambda: count_local_snapshots() == 1, 10, "retention in the healthy repository")
+    finally:
+        production.offsite_s3.send_signal(signal.SIGCONT)
+    until(lambda: snapshot_id in production.run("snapshots", "--repository", "offsite"), 60, "the copy is made")
+
+
+def test_all_nodes_serve_after_two_have_exchanged_addresses(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        for round_number in range(4):
+            cluster.stop()
+            cluster.members[1], cluster.members[2] = cluster.members[2], cluster.members[1]
+            for node, daemon in cluster.nodes.items():
+                daemon.arguments += ["--listen", cluster.members[node], "--members", format_members(cluster.members)]
+            cluster.start()
+            with cluster.client() as client:
+                client.create_database(f"round{round_number}")
+            cluster.wait_until_serving()
+
+
+def test_backup_waits_for_the_restart_of_its_named_replica(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
+        make_database(client, PEOPLE)
+        node = cluster.followers()[0]
+        backup = Backup(cluster, rate_limit=SLOW, node_id=node)
+        until(lambda: backup.seen and backup.seen[-1].snapshot.pages_total, 20, "the worker reads")
+        assert cluster.nodes[node].stop() == 0
+        cluster.nodes[node].start()
+        assert backup.end(300).state == backup_pb2.JOB_STATE_SUCCEEDED, backup.job
+
+
+def test_coordinator_stops_without_its_cluster(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
+        make_database(client, PEOPLE)
+        Backup(cluster, rate_limit=SLOW).wait_for("snapshot")
+        for daemon in cluster.nodes.values():
+            daemon.pause()
+        assert cluster.coordinator.stop() == 0
+        cluster.kill()
