@@ -137,6 +137,8 @@ async def serve(config: CoordinatorConfig) -> None:
     try:
         while not stop.is_set():
             await _serve_cluster(config, stop, heartbeats, webhook)
+        if webhook is not None:
+            await webhook.report_stop()
     finally:
         heartbeats_task.cancel()
 

@@ -52,6 +52,7 @@ class ConditionKind(StrEnum):
     DUPLICATE_KEY = "duplicate-key", Topic.INDEXES
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
+    WRONG_CLUSTER = "wrong-cluster", Topic.COORDINATOR
     STATE_UNKNOWN = "state-unknown", Topic.COORDINATOR
     NO_POLICY = "no-policy", Topic.BACKUPS
     POLICY_MISSING = "policy-missing", Topic.BACKUPS
@@ -78,7 +79,14 @@ class ConditionKind(StrEnum):
 
 
 # While one of these is present, other conditions may be absent only because their facts are unknown.
-BLINDING_KINDS = frozenset((ConditionKind.CLUSTER_UNREACHABLE, ConditionKind.NO_LEADER, ConditionKind.STATE_UNKNOWN))
+BLINDING_KINDS = frozenset(
+    (
+        ConditionKind.CLUSTER_UNREACHABLE,
+        ConditionKind.WRONG_CLUSTER,
+        ConditionKind.NO_LEADER,
+        ConditionKind.STATE_UNKNOWN,
+    )
+)
 
 
 @dataclass(frozen=True, slots=True)

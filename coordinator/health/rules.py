@@ -11,7 +11,15 @@ from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import ClockOffset, HealthState, get_cluster_levels
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from coordinator.schedule.timetable import Schedule
-from quiesce.errors import NotAllowed, NotAuthenticated, QuiesceError, RepositoryMissing, build_error_from_reason
+from quiesce.errors import (
+    NotAllowed,
+    NotAuthenticated,
+    QuiesceError,
+    RepositoryMissing,
+    RepositoryStalled,
+    WrongCluster,
+    build_error_from_reason,
+)
 from quiesce.text import DAY_MS, format_age, format_amount, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus
@@ -54,7 +62,9 @@ def _get_error_detail(error: QuiesceError) -> str:
 
 
 def _check_cluster(state: HealthState) -> Iterator[Condition]:
-    if (error := state.cluster_error) is not None:
+    if isinstance(error := state.cluster_error, WrongCluster) and state.observer:
+        yield _build_wrong_cluster_condition(error)
+    elif error is not None:
         observer = f"coordinator {state.observer}" if state.observer else "this command"
         if not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
@@ -69,6 +79,15 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
             Kind.NO_LEADER, "", _ERROR, "No node is the leader, so the cluster accepts no writes.",
             "Start a majority of the nodes, and open their internal ports. If they are lost: docs/guide/disaster.md",
         )  # fmt: skip
+
+
+def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
+    return Condition(
+        Kind.WRONG_CLUSTER, "", _ERROR, "Another cluster answers at the addresses, so a coordinator makes no backups.",
+        "If the new cluster is intended, restart the coordinators. Otherwise correct their setting `cluster`, or "
+        "restore the old cluster: docs/guide/disaster.md",
+        detail=f"The nodes have the id {error.fields['actual']}; the coordinator expects {error.fields['expected']}",
+    )  # fmt: skip
 
 
 def _check_members(state: HealthState) -> Iterator[Condition]:
@@ -228,7 +247,15 @@ def _check_coordinators(state: HealthState) -> Iterator[Condition]:
             else "Start a coordinator (docs/guide/coordinator.md), or give its address with --coordinator.",
             detail=_get_error_detail(state.leadership_error),
         )  # fmt: skip
-    if state.read_error is not None and state.has_leader:
+    cluster_ids = {status.cluster_id for status in state.statuses.values()}
+    if (
+        not state.observer
+        and isinstance(error := state.read_error, WrongCluster)
+        and error.fields["actual"] in cluster_ids
+    ):
+        # The nodes refuse the coordinator when it checks the token of a user.
+        yield _build_wrong_cluster_condition(error)
+    elif state.read_error is not None and state.has_leader:
         if state.observer:
             remedy = "Try again. If this remains, read the logs of the coordinators and the nodes."
         elif isinstance(state.read_error, NotAllowed | NotAuthenticated):
@@ -367,7 +394,10 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
         if not status.error_reason:
             continue
         error = build_error_from_reason(status.error_reason, dict(status.error_fields))
-        if not isinstance(error, RepositoryMissing) or status.expected.id:
+        if isinstance(error, RepositoryStalled):
+            summary = f"Repository {status.name} does not answer."
+            yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
+        elif not isinstance(error, RepositoryMissing) or status.expected.id:
             summary = f"Repository {status.name} cannot be used."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
         elif status.expected.encrypted:

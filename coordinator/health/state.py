@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from coordinator.schedule.policies import BackupPolicy
 from quiesce.client import AsyncAdmin
-from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError
+from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, WrongCluster
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import CoordinatorStatus
@@ -107,6 +107,8 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         answer = answers[address]
         if isinstance(answer, QuiesceError):
             return answer
+        if answer.cluster_id and cluster_id and not statuses:
+            return WrongCluster(actual=answer.cluster_id, expected=cluster_id)
         if answer.cluster_id:
             detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
         else:
@@ -118,7 +120,8 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         errors = [explain_absence(address) for address in addresses]
         # A refusal says more than the silence of another node.
         return HealthState(
-            now_ms=clock_ms(), cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated))
+            now_ms=clock_ms(),
+            cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
         )
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)

@@ -104,6 +104,16 @@ class AlertTracker:
                 due_alerts.append(replace(alert, condition=condition, sent_ms=now.unix_ms))
         return due_alerts + self._find_resolved_alerts(now.unix_ms)
 
+    def find_alerts_ended_by_stop(self, now_ms: int) -> list[Alert]:
+        """Return the alerts that end with this process, because it is the process that expects another cluster."""
+        if (ConditionKind.WRONG_CLUSTER, "") not in self._firing:
+            return []
+        return [
+            replace(alert, is_resolved=True, sent_ms=now_ms)
+            for alert in self._firing.values()
+            if alert.condition.kind in BLINDING_KINDS
+        ]
+
     def _record_sightings(self, conditions: Sequence[Condition], now_ms: int) -> None:
         for condition in conditions:
             self._sightings.setdefault((condition.key, condition.severity), _Sighting(now_ms, now_ms)).last_ms = now_ms

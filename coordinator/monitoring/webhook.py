@@ -7,6 +7,7 @@ to avoid duplicates: each coordinator stores there what it has reported.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ log = structlog.get_logger("webhook")
 _CHECK_INTERVAL_S = 3.0
 # A cluster that does not answer delays a report by this time at most.
 _SYNC_TIMEOUT_S = 3.0
+_STOP_TIMEOUT_S = 3.0
 # The leader gets this time to report a condition first.
 FOLLOWER_DELAY_MS = 15_000
 # If a log has not been written for this time, its coordinator has ended.
@@ -105,6 +107,13 @@ class Webhook:
         self._pause_ms = _PAUSE_MS
         self._tracker.mark_sent(alerts)
         await self._try_sync_logs(client)
+
+    async def report_stop(self) -> None:
+        """Report the end of `wrong-cluster`. Its remedy is a restart, and no cluster has stored the alert."""
+        if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
+            body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
+            with contextlib.suppress(OSError):
+                await asyncio.wait_for(self._receiver.send(msgspec.json.encode(body)), _STOP_TIMEOUT_S)
 
     async def _try_sync_logs(self, client: AsyncClient) -> bool:
         """Read the logs of the other coordinators, and write this one's. Return whether that succeeded."""

@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 from collections.abc import Callable, Collection, Generator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -142,6 +143,41 @@ def kill_all_nodes(site: Production) -> Case:
     condition = yield
     assert condition.remedy.startswith("Start the nodes")
     site.start(*list_daemons(site, "node"))
+
+
+@provokes(ConditionKind.WRONG_CLUSTER)
+def start_coordinators_with_another_cluster(site: Production) -> Case:
+    def start_until_logged(daemons: list[Daemon], text: str) -> None:
+        counts = {daemon: daemon.log.read_text().count(text) for daemon in daemons}
+        site.start(*daemons)
+        until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in daemons), 30, text)
+
+    nodes, coordinators = list_daemons(site, "node"), list_daemons(site, "coordinator")
+    for daemon in (*coordinators, *nodes):
+        daemon.stop()
+    # Without `repository`, empty nodes form a new cluster.
+    empty_nodes = []
+    for host in site.hosts.values():
+        config = host.root / "empty.toml"
+        settings = re.sub(r"(?m)^(repository|data) = .*\n", "", (host.config / "node.toml").read_text())
+        config.write_text(f'data = "{host.root}/empty"\n{settings}')
+        arguments = ["node", "--config", str(config)]
+        empty_nodes.append(Daemon(arguments, host.daemons["node"].log, environment=host.environment))
+    try:
+        start_until_logged(empty_nodes, '"leader changed"')
+        # Without a majority, the coordinators learn the id, and nothing else.
+        for node in empty_nodes[1:]:
+            node.kill()
+        start_until_logged(coordinators, '"condition begins"')
+    finally:
+        for node in empty_nodes:
+            node.kill()
+    site.start(*nodes)
+    condition = yield
+    assert "restart the coordinators" in condition.remedy
+    for coordinator in coordinators:
+        coordinator.stop()
+    site.start(*coordinators)
 
 
 @provokes(ConditionKind.NO_LEADER)
@@ -497,6 +533,15 @@ def back_up_without_drill(site: Production) -> Case:
 
 
 # --- Repositories
+
+
+@provokes(ConditionKind.REPOSITORY_UNUSABLE, "offsite")
+def suspend_repository(site: Production) -> Case:
+    site.offsite_s3.send_signal(signal.SIGSTOP)
+    site.run("policies", "run", POLICY, "--wait")
+    condition = yield
+    assert "Repair its mount or its server" in condition.remedy
+    site.offsite_s3.send_signal(signal.SIGCONT)
 
 
 @provokes(ConditionKind.REPOSITORY_UNUSABLE, LOCAL)
