@@ -35,6 +35,7 @@ from quiesce.limits import (
     PEER_SILENCE_S,
 )
 from quiesce.rpc import tls
+from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import Failure, PeerHello
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
@@ -42,6 +43,7 @@ from quiesce_core.server.tls import (
     create_internal_client_context,
     create_internal_server_context,
     diagnose_own_certificate,
+    read_certificate_expiry,
 )
 
 _log = structlog.get_logger(__name__)
@@ -269,6 +271,9 @@ class PeerCall:
 
 
 def _describe_connection_error(error: OSError) -> str:
+    if isinstance(error, ssl.SSLError) and read_certificate_expiry().has_expired_authority(clock_ms()):
+        # OpenSSL says "certificate has expired" for every link of the chain.
+        return "the certificate authority of this node has expired. Replace it: `quiesce certs rotate`"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):

@@ -23,7 +23,8 @@ from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.server.signed_tokens import get_common_name, get_dns_names
+from quiesce_core.server.expiry import CertificateExpiry
+from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names
 
 _AUTHORITY_KEY = "ca.key"
 _AUTHORITY_NAME = "Quiesce certificate authority"
@@ -212,6 +213,14 @@ def issue_certificate(
 def format_rotate_command(directory: Path) -> str:
     """Return the command that replaces the authority in a directory."""
     return shlex.join(["quiesce", "certs", "rotate", "--directory", str(directory)])
+
+
+def read_daemon_expiry(directory: Path) -> CertificateExpiry:
+    """Return when the certificate in the directory of a daemon expires, and its authority. Raises FileUnusable."""
+    try:
+        return compute_expiry(read_file(directory / CERTIFICATE), read_file(directory / AUTHORITY))
+    except ValueError as error:
+        raise FileUnusable(file=directory, detail=f"a file in it contains no certificate: {error}") from None
 
 
 def read_certificate_info(path: Path) -> CertificateInfo:

@@ -26,3 +26,7 @@ class CertificateExpiry(NamedTuple):
     def authority_ends_first(self) -> bool:
         """Whether a new certificate of the same authority would last no longer."""
         return 0 < self.authority_expires_ms <= self.certificate_expires_ms
+
+    def has_expired_authority(self, now_ms: int) -> bool:
+        """Return whether an authority in the chain has expired."""
+        return 0 < self.authority_expires_ms < now_ms

@@ -75,6 +75,14 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     return get_common_name(certificate.subject) or "daemon", min(claims["exp"] + _LEEWAY_S, chain_expires_s)
 
 
+def read_token_expiry_ms(token: str) -> int:
+    """Return when a signed token says that it expires, in Unix milliseconds. 0: it is the token of a user."""
+    try:
+        return int(jwt.decode(token, options={"verify_signature": False})["exp"]) * 1000
+    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+        return 0
+
+
 def compute_authority_fingerprints(authorities: bytes) -> list[str]:
     """Return the SHA-256 of the public key of each certificate, sorted. A renewed certificate keeps its fingerprint."""
     keys = (
@@ -117,7 +125,7 @@ def get_common_name(name: x509.Name) -> str:
     return str(attributes[0].value) if attributes else ""
 
 
-def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     """Return whether an authority has signed a certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
@@ -128,7 +136,7 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
 
 def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> list[x509.Certificate]:
     """Return the authority that has issued a certificate, the issuer of that one, and so on."""
-    candidates = [authority for authority in authorities if is_issued_by(certificate, authority)]
+    candidates = [authority for authority in authorities if _is_issued_by(certificate, authority)]
     if not candidates:
         return []
     # A renewed authority keeps its key, and the file may contain both of its certificates.

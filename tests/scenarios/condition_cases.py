@@ -548,12 +548,17 @@ def suspend_repository(site: Production) -> Case:
 def wipe_repository(site: Production) -> Case:
     shutil.rmtree(get_local_repository(site))
     create, accept = find_commands((yield).remedy)
-    run_printed(site, create, "--key-file", str(get_host(site, 1).config / "repository.key"))
+    print(create)
+    (site.operator / "local.key").unlink()
+    run_printed(site, create, *format_key_option(site), "--recovery-key-file", "local.key")
     run_printed(site, accept, "--yes")
     yield
-    site.run(
-        "kit", "write", str(site.kit), "--repository", f"{LOCAL}={get_local_repository(site)}", *format_key_option(site)
-    )
+    add_local_to_kit(site)
+
+
+def add_local_to_kit(site: Production) -> None:
+    options = ("--repository", f"{LOCAL}={get_local_repository(site)}", "--key-file", "local.key")
+    site.run("kit", "write", str(site.kit), *options, *format_key_option(site))
 
 
 def format_key_option(site: Production) -> list[str]:

@@ -8,7 +8,10 @@ from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKi
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
 from quiesce import __version__
-from quiesce.text import format_duration, format_protection
+from quiesce.text import format_duration, format_protection, format_time
+from quiesce.rpc.credentials import Credentials
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS
+from quiesce_core.server.signed_tokens import read_token_expiry_ms
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce_tools.cli.doctor import Diagnosis
 
@@ -61,7 +64,7 @@ def _condition_to_diagnosis(topic: Topic, condition: Condition) -> Diagnosis:
     return Diagnosis(topic, condition.severity, text, remedy, condition.kind, condition.subject)
 
 
-def diagnose_own_machine(report: HealthReport, state: HealthState) -> Iterator[Diagnosis]:
+def diagnose_own_machine(report: HealthReport, state: HealthState, credentials: Credentials) -> Iterator[Diagnosis]:
     """Yield what no coordinator can see. `state` is what the nodes have answered this command."""
     reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
     for condition in find_conditions(state):
@@ -75,6 +78,13 @@ def diagnose_own_machine(report: HealthReport, state: HealthState) -> Iterator[D
         yield Diagnosis(
             "this machine", Severity.WARNING, f"This command has version {__version__}, and the nodes {max(versions)}",
             "Use the version of the nodes. A node refuses requests that it does not know.",
+        )  # fmt: skip
+    # A daemon's certificate gives a function that signs new tokens.
+    expires_ms = read_token_expiry_ms(token) if isinstance(token := credentials["token"], str) else 0
+    if 0 < expires_ms < state.now_ms + EXPIRY_WARNING_MS:
+        yield Diagnosis(
+            "this machine", Severity.WARNING, f"The token of this command is valid until {format_time(expires_ms)}",
+            "Create an administrator, and log in with it: docs/guide/security.md",
         )  # fmt: skip
     # This is no condition, because nothing can end it.
     ahead_ms = min((status.log_time_ms - status.clock_ms for status in state.statuses.values()), default=0)

@@ -20,7 +20,7 @@ from quiesce_tools.cli.commands.status import read_health
 from quiesce_tools.cli.doctor import Diagnosis, run_checks
 from quiesce_tools.cli.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_tools.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
-from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option
+from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 config_option = click.option(
@@ -111,7 +111,7 @@ def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: st
         remedy = "Before the first start, this is normal: start the nodes."
         findings.append(Diagnosis("members", Severity.WARNING, "No node of the cluster answers", remedy))
         return DoctorReport(findings, daemons, coordinator, state)
-    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state)):
+    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state, find_credentials(cluster))):
         # The configuration of a node does not say where the coordinators are.
         may_run_elsewhere = daemons and all(daemon.node_id for daemon in daemons) and not report.coordinators
         if finding.kind == ConditionKind.NO_COORDINATOR and may_run_elsewhere:

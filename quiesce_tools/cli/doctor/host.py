@@ -26,7 +26,7 @@ from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
-from quiesce_core.server.certificates import read_certificate_info
+from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
 from quiesce_core.server.server import check_address_free
@@ -329,15 +329,11 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
     certificate = daemon.certificates / CERTIFICATE
     name = f"node-{daemon.node_id}" if daemon.node_id else "coordinator"
     remedy = f"Issue it again (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
-    expiry = CertificateExpiry()
     try:
-        details, authorities = read_certificate_info(certificate), read_file(daemon.certificates / AUTHORITY)
-        with contextlib.suppress(ValueError):
-            # The next step reports a damaged file.
-            expiry = compute_expiry(read_file(certificate), authorities)
+        details, expiry = read_certificate_info(certificate), read_daemon_expiry(daemon.certificates)
         if expiry.authority_ends_first and expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
             remedy = "Replace the authority with `quiesce certs rotate`: docs/guide/security.md"
-        verify_token(sign_token(certificate, daemon.certificates / KEY), authorities)
+        verify_token(sign_token(certificate, daemon.certificates / KEY), read_file(daemon.certificates / AUTHORITY))
     except (FileUnusable, NotAuthenticated) as error:
         file = error.fields.get("file", certificate)
         yield make_error(f"The certificate of {daemon.name} cannot be used: {file}: {error.fields['detail']}", remedy)
