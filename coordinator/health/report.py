@@ -13,6 +13,7 @@ from coordinator.health.state import HealthState, await_result_or_error, fetch_n
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
 from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
+from quiesce.limits import STATUS_CONDITIONS
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.health_pb2_grpc import ConditionsStub
@@ -22,7 +23,6 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2_grpc import ConditionsAsyncStub
 
-MAX_CONDITIONS = 500
 # A coordinator answers after 7 s at most.
 _REPORT_TIMEOUT_S = 8.0
 
@@ -31,7 +31,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
     """Return the protocol message for a state and its conditions. `leads`: the observer is the leading coordinator."""
     status = next(iter(state.statuses.values()), NodeStatus())
     return HealthReport(
-        conditions=[condition.to_message() for condition in conditions[:MAX_CONDITIONS]],
+        conditions=[condition.to_message() for condition in conditions[:STATUS_CONDITIONS]],
         cluster_id=status.cluster_id,
         cluster_name=status.cluster_name or status.cluster_id,
         nodes=len(state.nodes),

@@ -1438,6 +1438,27 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"not token": "False"},
     ),
     Mutant(
+        "a-resumed-policy-looks-healthy",
+        breaks="a pause or a new schedule hides that the newest snapshot is too old",
+        kill="pytest tests/unit/coordinator/health/test_rules.py -k only_a_snapshot",
+        where="coordinator.health.rules:_check_backups",
+        changes={"backups.last_success_ms or backups.since_ms": "max(backups.last_success_ms, backups.since_ms)"},
+    ),
+    Mutant(
+        "an-unknown-state-is-healthy",
+        breaks="a coordinator that cannot read the policies reports no condition",
+        kill="pytest tests/unit/coordinator/health/test_rules.py -k unread_state",
+        where="coordinator.health.rules:_check_coordinators",
+        changes={"state.read_error is not None and state.has_leader": "False"},
+    ),
+    Mutant(
+        "a-certificate-outlasts-its-authority",
+        breaks="a renewed certificate stops working long before its printed end",
+        kill="pytest tests/unit/quiesce_core/server/test_certificates.py -k never_outlasts",
+        where="quiesce_core.server.certificates:issue_certificate",
+        changes={"min(timedelta(days=days), issuer.not_valid_after_utc - now)": "timedelta(days=days)"},
+    ),
+    Mutant(
         "a-slow-answer-is-a-wrong-clock",
         breaks="healthy clocks are reported as wrong if the network is slow",
         kill="pytest tests/unit/coordinator/health/test_rules.py -k slow_response_is",

@@ -20,14 +20,13 @@ from typing import NamedTuple
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.v1.peer_pb2 import RebuildProgress
+from tests.authorities import change_authority_end
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.production import NAME, POLICY, Host, Production
 
@@ -88,6 +87,17 @@ def get_host(site: Production, number: int) -> Host:
 
 def list_daemons(site: Production, role: str) -> list[Daemon]:
     return [host.daemons[role] for host in site.hosts.values() if role in host.daemons]
+
+
+def add_startup_code(host: Host, role: str, code: str) -> None:
+    """Let Python run code before a stopped daemon, whenever it starts."""
+    daemon, directory = host.daemons[role], host.root / f"{role}-startup"
+    directory.mkdir(exist_ok=True)
+    (directory / "sitecustomize.py").write_text(code)
+    through = ["env", f"PYTHONPATH={directory}"]
+    host.daemons[role] = Daemon(
+        daemon.arguments, daemon.log, through=through, directory=host.root, environment=host.environment
+    )
 
 
 def get_local_repository(site: Production) -> Path:
@@ -245,14 +255,11 @@ time.time = lambda: time.time_ns() / 1e9
 @provokes(ConditionKind.CLOCK_SKEW, "2")
 def advance_clock(site: Production) -> Case:
     host = get_host(site, 2)
-    node, flag = host.daemons["node"], host.root / "clock-is-ahead"
-    (host.root / "sitecustomize.py").write_text(_FAST_CLOCK.format(flag=str(flag)))
+    flag = host.root / "clock-is-ahead"
     flag.touch()
-    node.stop()
-    through = ["env", f"PYTHONPATH={host.root}"]
-    fast_node = Daemon(node.arguments, node.log, through=through, directory=host.root, environment=host.environment)
-    host.daemons["node"] = fast_node
-    site.start(fast_node)
+    host.daemons["node"].stop()
+    add_startup_code(host, "node", _FAST_CLOCK.format(flag=str(flag)))
+    site.start(host.daemons["node"])
     condition = yield
     assert condition.remedy.startswith("Synchronize the clocks")
     flag.unlink()
@@ -334,18 +341,6 @@ def shorten_certificate_of_node(site: Production) -> Case:
 @provokes(ConditionKind.CERTIFICATE_EXPIRES, "{subnet}.2:7100")
 def shorten_certificate_of_coordinator(site: Production) -> Case:
     return shorten_certificate(site, "coordinator-2")
-
-
-def change_authority_end(directory: Path, expires: datetime) -> None:
-    """Give the authority in a directory of `quiesce certs` another end. Its key stays."""
-    old = x509.load_pem_x509_certificate((directory / "ca.crt").read_bytes())
-    key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
-    assert isinstance(key, ec.EllipticCurvePrivateKey)
-    begins = min(old.not_valid_before_utc, expires - timedelta(days=1))
-    builder = x509.CertificateBuilder(
-        old.issuer, old.subject, key.public_key(), old.serial_number, begins, expires, list(old.extensions)
-    )
-    (directory / "ca.crt").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 @provokes(ConditionKind.AUTHORITY_EXPIRES, runs_last=True)
@@ -548,9 +543,8 @@ def suspend_repository(site: Production) -> Case:
 def wipe_repository(site: Production) -> Case:
     shutil.rmtree(get_local_repository(site))
     create, accept = find_commands((yield).remedy)
-    print(create)
-    (site.operator / "local.key").unlink()
-    run_printed(site, create, *format_key_option(site), "--recovery-key-file", "local.key")
+    run_printed(site, create)
+    (site.operator / "recovery.key").replace(site.operator / "local.key")
     run_printed(site, accept, "--yes")
     yield
     add_local_to_kit(site)

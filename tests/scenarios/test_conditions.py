@@ -23,6 +23,7 @@ from tests.scenarios.condition_cases import (
     VIEWS,
     ConditionCase,
     add_local_to_kit,
+    add_startup_code,
     format_key_option,
     get_host,
     get_local_repository,
@@ -37,6 +38,14 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 # The severities of conditions, by kind and subject.
 Severities = dict[tuple[str, str], str]
 _METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
+# Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
+_SHORT_WAITS = """
+from coordinator.health import monitor
+from coordinator.monitoring import alerts, webhook
+
+monitor.FULL_REFRESH_INTERVAL_S = 0
+alerts.HOLD_MS = alerts.RESOLVE_MS = webhook.FOLLOWER_DELAY_MS = 1_000
+"""
 
 
 class Views:
@@ -64,7 +73,7 @@ class Views:
                 return is_expected(shown[-1])
 
             try:
-                until(is_shown, 45, what, every_s=1)
+                until(is_shown, 35, what, every_s=1)
             except TimeoutError:
                 pytest.fail(f"{view} does not show {what}: {shown[-1]}\n{self.site.try_run('status').output}")
 
@@ -88,7 +97,7 @@ class Views:
 
     def _build_page_request(self, path: str, body: bytes | None = None) -> urllib.request.Request:
         origin = f"http://{self.site.subnet}.1:{_WEB_PORT}"
-        return urllib.request.Request(f"{origin}/status/{path}", body, {"Origin": origin})
+        return urllib.request.Request(f"{origin}/status/{path}", body, {"Origin": origin})  # noqa: S310 - it is http
 
     def _read_page(self) -> Severities:
         with self._browser.open(self._build_page_request("health"), timeout=60) as answer:
@@ -128,13 +137,14 @@ def mount_small_disk(directory: Path, size: str) -> Iterator[None]:
         subprocess.run(["umount", "--lazy", str(directory)], check=False, capture_output=True)
 
 
-@pytest.fixture(scope="module")
-def views(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Views]:
+@contextlib.contextmanager
+def open_watched_site(directory: Path) -> Iterator[Views]:
+    """Run a healthy production site with metrics, a webhook, a web server and a third repository."""
     with contextlib.ExitStack() as stack:
         receiver = stack.enter_context(running_receiver())
-        site = stack.enter_context(open_empty_site(tmp_path_factory.mktemp("site")))
+        site = stack.enter_context(open_empty_site(directory))
         site.create()
-        arguments = ("users", "create", "watcher", "--role", "monitor", "--password-stdin")
+        arguments = ("users", "create", "watcher", "--role", "monitor", "--password-file", "-")
         assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment).code
 
         node, repository = get_host(site, 3).daemons["node"], get_local_repository(site)
@@ -152,6 +162,8 @@ def views(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Views]:
                 f"repositories.{LOCAL}": repository,
             }
             file.write_text(file.read_text() + "".join(f'{key} = "{value}"\n' for key, value in settings.items()))
+        for number in (1, 2):
+            add_startup_code(get_host(site, number), "coordinator", _SHORT_WAITS)
         site.start(*list_daemons(site, "coordinator"), node)
         site.wait_for_coordinator()
         verify_policy(site)
@@ -166,8 +178,33 @@ def views(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Views]:
         yield site_views
 
 
+class SharedSite(contextlib.ExitStack):
+    """The site that all cases use. After a failed case it is closed, and the next case gets a new one."""
+
+    views: Views | None = None
+
+
+@pytest.fixture(scope="module")
+def shared_site() -> Iterator[SharedSite]:
+    with SharedSite() as site:
+        yield site
+
+
 @pytest.mark.parametrize("case", sorted(CASES, key=lambda case: case.runs_last), ids=lambda case: case.provoke.__name__)
-def test_condition_is_shown_and_its_remedy_ends_it(views: Views, case: ConditionCase) -> None:
+def test_condition_is_shown_and_its_remedy_ends_it(
+    shared_site: SharedSite, case: ConditionCase, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    try:
+        if shared_site.views is None:
+            shared_site.views = shared_site.enter_context(open_watched_site(tmp_path_factory.mktemp("site")))
+        run_case(shared_site.views, case)
+    except (Exception, pytest.fail.Exception):
+        shared_site.views = None
+        shared_site.close()
+        raise
+
+
+def run_case(views: Views, case: ConditionCase) -> None:
     key = str(case.kind), case.subject.format(subnet=views.site.subnet)
     views.wait_for(VIEWS, lambda shown: not shown, "a healthy site")
     with contextlib.closing(case.provoke(views.site)) as steps:

@@ -14,8 +14,8 @@ from quiesce_core.server.certificates import (
     create_authority,
     format_rotate_command,
     issue_certificate,
-    read_daemon_expiry,
     read_certificate_info,
+    read_daemon_expiry,
     remove_old_authority,
 )
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE
@@ -129,5 +129,6 @@ def show_certificate(output: Output, path: Path) -> None:
             f"valid until {expires}, {format_amount(remaining_days, 'days')}"
             if remaining_days >= 0
             else f"expired {expires}"
-        ) + remark,
+        )
+        + remark,
     )

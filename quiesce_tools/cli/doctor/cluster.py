@@ -8,11 +8,11 @@ from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKi
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
 from quiesce import __version__
-from quiesce.text import format_duration, format_protection, format_time
 from quiesce.rpc.credentials import Credentials
+from quiesce.text import format_duration, format_protection, format_time
+from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.signed_tokens import read_token_expiry_ms
-from quiesce.v1.health_pb2 import HealthReport
 from quiesce_tools.cli.doctor import Diagnosis
 
 # Small corrections of the clocks leave log time a little ahead. That is not worth a warning.

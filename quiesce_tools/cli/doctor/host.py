@@ -28,9 +28,9 @@ from quiesce.text import clock_ms, format_duration, format_size, format_time
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.server import check_address_free
-from quiesce_core.server.signed_tokens import compute_expiry, sign_token, verify_token
+from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning
 from quiesce_tools.cli.health_check import is_service_reachable
 from quiesce_tools.cli.options import DaemonCommand
