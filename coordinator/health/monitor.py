@@ -26,6 +26,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 
 log = structlog.get_logger("health")
@@ -136,7 +137,11 @@ class HealthMonitor(ConditionsServicer):
         """Return the conditions."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.refresh() if request.refresh else self.refreshed.wait(), _ANSWER_TIMEOUT_S)
-        return build_report(self.state, self.conditions, leads=self._leadership.is_leader)
+        report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
+        # Without its last condition, the cluster would look healthy.
+        while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
+            del report.conditions[len(report.conditions) // 2 :]
+        return report
 
     async def _read_state(self) -> HealthState:
         """Return the new state. A fact that cannot be read keeps its last value."""

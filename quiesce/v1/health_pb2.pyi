@@ -46,18 +46,22 @@ class GetHealthRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REFRESH_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     refresh: _builtins.bool
     """Read the whole state first, which may take 7 s. Otherwise the answer may be 5 s old, and 30 s for repositories and
     indexes.
     """
+    max_response_bytes: _builtins.int
+    """The largest answer that the caller accepts, in bytes. 0: 4 MiB. The last conditions are left out if necessary."""
     def __init__(
         self,
         *,
         refresh: _builtins.bool = ...,
+        max_response_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refresh", b"refresh"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "refresh", b"refresh"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

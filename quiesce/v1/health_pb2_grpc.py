@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class ConditionsStub:
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -45,7 +45,7 @@ class ConditionsStub:
 
 class ConditionsServicer:
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def GetHealth(self, request, context):
@@ -73,7 +73,7 @@ def add_ConditionsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Conditions:
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @staticmethod

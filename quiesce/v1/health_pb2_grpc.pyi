@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class ConditionsStub:
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -41,7 +41,7 @@ class ConditionsStub:
 @_typing.type_check_only
 class ConditionsAsyncStub(ConditionsStub):
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -50,7 +50,7 @@ class ConditionsAsyncStub(ConditionsStub):
 
 class ConditionsServicer(metaclass=_abc_1.ABCMeta):
     """The conditions of a cluster and its backups: everything that needs an operator. Offered by every coordinator, also if
-    it does not lead. An answer has at most 4 MiB.
+    it does not lead. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod

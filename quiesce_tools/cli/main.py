@@ -28,7 +28,6 @@ from quiesce_tools.cli.output import Output
 _COMMANDS = {
     "up": ("up:start_local_cluster", "Start a cluster on this machine, or prepare one on hosts."),
     "init": ("init:init_cluster", "Start a cluster on this machine, or prepare one on hosts."),
-    "status": ("status:show_status", "Show whether the cluster and its backups are healthy."),
     "nodes": ("nodes:nodes_group", "Show, add, remove and drain nodes."),
     "databases": ("databases:databases_group", "List, create, show and drop databases."),
     "console": ("console.command:run_console", "Run SQL and other commands of OrientDB's console."),
@@ -51,7 +50,8 @@ _COMMANDS = {
     "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
     "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
     "health": ("health:check_health", "Check whether a node or a coordinator serves."),
-    "doctor": ("doctor.command:run_doctor", "Find frequent mistakes, and say what to do."),
+    "status": ("status:show_status", "Show what is wrong, and say what to do."),
+    "doctor": ("doctor.command:run_doctor", "Show what is wrong, and say what to do."),
     "support-bundle": ("support_bundle:write_support_bundle", "Collect what a maintainer needs to help."),
     "check": ("check:check_node", "Check the data of a stopped node for damage."),
     "salvage": ("salvage:salvage_data", "Save the data of one node if most nodes are lost."),
