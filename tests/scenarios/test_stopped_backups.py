@@ -221,9 +221,11 @@ def exchange_keys(site: WatchedSite) -> Iterator[None]:
 
 @contextmanager
 def forget_drained_node(site: WatchedSite) -> Iterator[None]:
-    site.production.run("nodes", "drain", "3", "--for", "1h")
+    nodes = site.production.run_json("nodes")["nodes"]
+    node_id = next(str(number) for number, node in enumerate(nodes, 1) if node["role"] == "follower")
+    site.production.run("nodes", "drain", node_id, "--for", "1h")
     yield
-    site.production.run("nodes", "undrain", "3")
+    site.production.run("nodes", "undrain", node_id)
 
 
 @contextmanager
