@@ -49,7 +49,9 @@ def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: H
             f"Repository {status.name} is {format_protection(status.actual.encrypted, status.actual.lock_days)}"
             + ("" if status.actual.encrypted else ". Its snapshots contain no users")
             for status in report.repositories
-            if not any(condition.subject == status.name for condition in conditions)
+            if not any(
+                condition.subject == status.name and condition.severity is Severity.ERROR for condition in conditions
+            )
         ]
     if conditions:
         return []
