@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from cryptography import x509
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
@@ -28,6 +27,7 @@ from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.v1.peer_pb2 import RebuildProgress
 from tests.authorities import change_authority_end
 from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.people import make_database
 from tests.scenarios.production import NAME, POLICY, Host, Production
 
 Case = Generator[None, Condition, None]
@@ -232,15 +232,20 @@ def change_record_in_store(site: Production) -> Case:
     until(lambda: "diverged" in site.run("nodes") or not site.try_run("backup", "--full", "--node", "3"), 60, "noticed")
     condition = yield
     assert condition.remedy.startswith("Replace it")
-    # A node without data and without an id takes the place of the member at its address.
-    host.daemons["node"].stop()
-    shutil.rmtree(host.data)
-    config = host.config / "node.toml"
-    settings = re.sub(r"(?m)^(node_id|members|cluster_id|repository) = .*\n", "", config.read_text())
-    config.write_text(f'{settings}join = "{site.subnet}.1:7101"\npromote = true\n')
-    site.run("certs", "issue", "node", "--directory", f"{NAME}/certs")
-    shutil.copytree(site.operator / NAME / "certs/node", host.config / "certs/node-3", dirs_exist_ok=True)
+    address = f"{host.address}:7111"
+    run_beside_certificates(site, "quiesce certs issue node-4")
+    certificates = shutil.copytree(site.operator / NAME / "certs/node-4", host.config / "certs/node-4")
+    settings = {
+        "node-id": 4, "data": host.root / "node-4", "listen": address, "join": f"{site.subnet}.1:7101",
+        "certificates": certificates, "key-file": host.config / "repository.key", "log-format": "json",
+    }  # fmt: skip
+    diverged_node = host.daemons["diverged"] = host.daemons["node"]
+    arguments = ["node", *(f"--{name}={value}" for name, value in settings.items())]
+    host.daemons["node"] = Daemon(arguments, host.root / "node-4.log", environment=host.environment)
     site.start(host.daemons["node"])
+    site.run("nodes", "add", f"4={address}", "--promote")
+    site.run("nodes", "remove", "3", "--yes")
+    diverged_node.kill()
 
 
 # Python runs this at its start. The wall clock of the process is then ahead for as long as a file exists.
@@ -357,10 +362,8 @@ def shorten_authority(site: Production) -> Case:
     run_beside_certificates(site, (yield).command)
     distribute_authority()
     for directory in directories:
-        # A node that has replaced another one has a new id.
-        name = x509.load_pem_x509_certificate((directory / "tls.crt").read_bytes()).subject.rfc4514_string()[3:]
-        run_beside_certificates(site, f"quiesce certs issue {name}")
-        shutil.copytree(authority / name, directory, dirs_exist_ok=True)
+        run_beside_certificates(site, f"quiesce certs issue {directory.name}")
+        shutil.copytree(authority / directory.name, directory, dirs_exist_ok=True)
     yield
     site.run("kit", "write", str(site.kit), "--certs", str(authority))
 
@@ -453,25 +456,28 @@ def create_policy(site: Production) -> Case:
 @provokes(ConditionKind.SNAPSHOT_TOO_OLD, _EXTRA_POLICY)
 def wait_behind_slow_backup(site: Production) -> Case:
     """Nothing fails here: the policy only waits."""
-    create_extra_policy(site, every="1m")
+    with site.connect_application() as client:
+        make_database(client, people=10_000, database="large")
+    create_extra_policy(site, "--database", "orders", every="1m")
     site.run("policies", "run", _EXTRA_POLICY, "--wait")
-    arguments = ["backup", "--full", "--rate-limit", "1"]
-    slow_backup = Daemon(arguments, site.operator / "slow.log", directory=site.operator, environment=site.environment)
 
-    def find_slow_job() -> str:
-        if not slow_backup.running:
-            slow_backup.start()
-        jobs = site.run_json("jobs")["jobs"]
-        return next((job["id"] for job in jobs if job["step"] == "snapshot" and not job["policy"]), "")
+    def list_manual_jobs() -> list[dict[str, str]]:
+        return [job for job in site.run_json("jobs")["jobs"] if job["state"] == "running" and not job["policy"]]
 
-    until(find_slow_job, 30, "the slow backup runs")
+    def start_slow_backup() -> bool:
+        # It fails while the policy makes a backup.
+        if not (jobs := list_manual_jobs()):
+            site.try_run("backup", "--full", "--rate-limit", "2k", "--detach")
+        return any(job["step"] == "snapshot" for job in jobs)
+
+    until(start_slow_backup, 30, "a slow backup runs")
     condition = yield
     assert "cancel it" in condition.remedy
-    site.run("jobs", "cancel", find_slow_job())
+    site.run("jobs", "cancel", list_manual_jobs()[0]["id"])
     run_command(site, condition)
     yield
-    slow_backup.kill()
     delete_policy(site)
+    site.run("databases", "drop", "large", "--yes")
 
 
 @provokes(ConditionKind.BACKUP_FAILED, _EXTRA_POLICY)
@@ -588,5 +594,6 @@ def delete_manifest(site: Production) -> Case:
 
 @provokes(ConditionKind.KIT_OUTDATED, "offsite")
 def rotate_keys(site: Production) -> Case:
-    site.run("repository", "keys", "rotate", site.offsite, str(site.kit), "--yes", *format_key_option(site))
+    key_file = str(get_host(site, 1).config / "repository.key")
+    site.run("repository", "keys", "rotate", site.offsite, str(site.kit), "--yes", QUIESCE_KEY_FILE=key_file)
     run_command(site, (yield))

@@ -97,7 +97,8 @@ class Views:
 
     def _build_page_request(self, path: str, body: bytes | None = None) -> urllib.request.Request:
         origin = f"http://{self.site.subnet}.1:{_WEB_PORT}"
-        return urllib.request.Request(f"{origin}/status/{path}", body, {"Origin": origin})  # noqa: S310 - it is http
+        headers = {"Origin": origin, "Content-Type": "application/json"}
+        return urllib.request.Request(f"{origin}/status/{path}", body, headers)  # noqa: S310 - it is http
 
     def _read_page(self) -> Severities:
         with self._browser.open(self._build_page_request("health"), timeout=60) as answer:
