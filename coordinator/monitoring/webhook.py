@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,7 +19,7 @@ import structlog
 from coordinator.backup.model import ClockReading
 from coordinator.health.conditions import BLINDING_KINDS, Condition
 from coordinator.health.monitor import HealthMonitor
-from coordinator.monitoring.alerts import Alert, AlertTracker
+from coordinator.monitoring.alerts import Alert, AlertTracker, ConditionKey
 from coordinator.monitoring.receiver import AlarmReceiver
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce.client import AsyncClient
@@ -92,7 +92,14 @@ class Webhook:
             peer_alerts=self._peer_alerts,
             delay_ms=FOLLOWER_DELAY_MS if is_synced and not is_leader else 0,
         )[:_MAX_ALERTS]
-        if not alerts or now.mono_ms < self._retry_at_ms:
+        if now.mono_ms < self._retry_at_ms:
+            return
+        # First remove the ended alerts from the log. If this process died in between, its successor would believe that
+        # the receiver still has them, and would be silent when the condition returns.
+        ended_keys = {alert.condition.key for alert in alerts if alert.is_resolved}
+        if ended_keys and not await self._try_sync_logs(client, ended_keys):
+            alerts = [alert for alert in alerts if not alert.is_resolved]
+        if not alerts:
             return
         is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
         body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
@@ -115,18 +122,18 @@ class Webhook:
             with contextlib.suppress(OSError):
                 await asyncio.wait_for(self._receiver.send(msgspec.json.encode(body)), _STOP_TIMEOUT_S)
 
-    async def _try_sync_logs(self, client: AsyncClient) -> bool:
-        """Read the logs of the other coordinators, and write this one's. Return whether that succeeded."""
+    async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
+        """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""
         try:
             async with asyncio.timeout(_SYNC_TIMEOUT_S):
-                await self._sync_logs(DocumentStore(client, ALERT_LOGS))
+                await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
         except (QuiesceError, TimeoutError):
             # The others cannot write either, so their silence means nothing.
             self._peer_writes_ms.clear()
             return False
         return True
 
-    async def _sync_logs(self, store: DocumentStore[AlertLog]) -> None:
+    async def _sync_logs(self, store: DocumentStore[AlertLog], ended_keys: Collection[ConditionKey]) -> None:
         entries = {entry.value.coordinator: entry for entry in await store.load_all()}
         own_entry = entries.pop(self._coordinator, None)
         if own_entry is not None and not self._has_loaded_own_log:
@@ -137,7 +144,8 @@ class Webhook:
             # Only one coordinator can remove it.
             await store.remove(entry)
             self._tracker.adopt_alerts(entry.value.alerts)
-        own_log = AlertLog(self._coordinator, self._tracker.firing_alerts)
+        alerts = tuple(alert for alert in self._tracker.firing_alerts if alert.condition.key not in ended_keys)
+        own_log = AlertLog(self._coordinator, alerts)
         if own_entry is not None:
             await (store.compare_and_set(own_entry, own_log) if own_log.alerts else store.remove(own_entry))
         elif own_log.alerts:
@@ -178,7 +186,8 @@ def _format_alert(alert: Alert) -> str:
     condition = alert.condition
     if alert.is_resolved:
         return f"Resolved: {condition.summary}"
-    sentences = (condition.summary, condition.detail, condition.remedy, condition.command and f"`{condition.command}`")
+    detail = condition.detail and f"{condition.detail.rstrip('.')}."
+    sentences = (condition.summary, detail, condition.remedy, condition.command and f"`{condition.command}`")
     return f"{condition.severity.capitalize()}: {' '.join(filter(None, sentences))}"
 
 

@@ -1515,6 +1515,13 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"kind in BLINDING_KINDS": "False"},
     ),
     Mutant(
+        "an-ended-alert-stays-in-the-log",
+        breaks="after a restart at the wrong moment, the webhook is silent when a condition returns",
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k death_after",
+        where="coordinator.monitoring.webhook:Webhook._sync_logs",
+        changes={"alert.condition.key not in ended_keys": "True"},
+    ),
+    Mutant(
         "coordinators-ignore-each-other",
         breaks="each coordinator reports each condition",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k reported_once",

@@ -1,6 +1,7 @@
 """Scheduled backups stop for many reasons. Each time the heartbeat stops, the webhook is called, and both recover.
 
-All rounds share one production site. Policies run every minute, so each round takes about two minutes.
+All rounds share one production site. Policies run every minute, so each round takes about two minutes. A backup must
+take only some seconds, so the machine must not be overloaded.
 """
 
 from __future__ import annotations

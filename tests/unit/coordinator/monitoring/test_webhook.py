@@ -14,7 +14,7 @@ from coordinator.backup.model import ClockReading
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.monitoring import receiver as receiver_module
 from coordinator.monitoring import webhook as webhook_module
-from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS
+from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS, AlertTracker
 from coordinator.monitoring.webhook import FOLLOWER_DELAY_MS, Webhook
 from quiesce.errors import NoLeader
 from tests.http_receiver import HttpReceiver, running_receiver
@@ -120,6 +120,20 @@ async def test_successor_repeats_nothing_and_reports_the_end(site: Site, success
     site.restart("a")
     assert await site.run(120_000, **{successor: [TOO_OLD]}) == [f"{successor} resolved disk-low"]
     assert await site.run(a=[], b=[]) == [f"{successor} resolved snapshot-too-old"]
+
+
+async def test_death_after_reporting_an_end_hides_no_later_alert(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def die(*_: object) -> None:
+        raise SystemError
+
+    await site.run(a=[TOO_OLD])
+    with monkeypatch.context() as patch:
+        patch.setattr(AlertTracker, "mark_sent", die)
+        with pytest.raises(SystemError):
+            await site.run(a=[])
+    assert site.receiver.reports[-1]["status"] == "resolved"
+    site.restart("a")
+    assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 
 
 @pytest.mark.parametrize("fault", ["write", "scan", "hang"])
