@@ -56,8 +56,8 @@ log = structlog.get_logger()
 MAX_THREADS = 16
 _RETRY_MS = 1_000
 _STALL_POLL_S = 1.0
-# An answer that is only a warning is not worth a longer wait.
-_LOCK_DAYS_TIMEOUT_S = 5.0
+# An answer that is only a warning is not worth a longer wait. Commands wait five seconds for the whole call.
+_LOCK_DAYS_TIMEOUT_S = 2.0
 # The health monitor waits six seconds for the status of all repositories.
 _STATUS_TIMEOUT_S = 3.0
 

@@ -26,6 +26,7 @@ def test_hanging_repository_does_not_stop_retention_in_another(production: Produ
     production.back_up()
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
+        production.run("policies", "update", POLICY, "--keep-last", "4")
         for _ in range(3):
             snapshot_id = production.run_json("policies", "run", POLICY, "--wait")["snapshot"]["id"]
             production.run("policies", "run", "local", "--wait")
