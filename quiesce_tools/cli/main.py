@@ -50,7 +50,7 @@ _COMMANDS = {
     "audit": ("audit:audit_group", "Show who did what, and verify the audit log."),
     "certs": ("certs:certs_group", "Create certificates for the daemons of a cluster."),
     "health": ("health:check_health", "Check whether a node or a coordinator serves."),
-    "status": ("status:show_status", "Show what is wrong, and say what to do."),
+    "status": ("doctor.status:show_status", "Show what is wrong, and say what to do."),
     "doctor": ("doctor.command:run_doctor", "Show what is wrong, and say what to do."),
     "support-bundle": ("support_bundle:write_support_bundle", "Collect what a maintainer needs to help."),
     "check": ("check:check_node", "Check the data of a stopped node for damage."),

@@ -16,10 +16,10 @@ from coordinator.health.state import HealthState
 from quiesce.addresses import to_client_address
 from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
-from quiesce_tools.cli.commands.status import read_health
 from quiesce_tools.cli.doctor import Diagnosis, run_checks
 from quiesce_tools.cli.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_tools.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
+from quiesce_tools.cli.doctor.status import read_health
 from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
