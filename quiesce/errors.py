@@ -778,14 +778,14 @@ class NodeRemoved(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=Exi
 
 
 class DiskFull(NotApplied, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE, retryable=True):
-    """Node {node_id} accepts no writes: the disk of {path} has {free} left, and {reserve} must stay free. The node
-    accepts writes again when there is enough free space.
+    """Node {node_id} accepts no writes: the disk of {path} has {free} left, and {reserve} must stay free. Drop a
+    database, or enlarge the disk. The node accepts writes again when there is enough free space.
     """
 
 
 class DiskOutOfSpace(DiskFailed, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE):
-    """{operation} on {path} failed: {detail}. The node stops. After a restart, it waits until there is enough free
-    space.
+    """{operation} on {path} failed: {detail}. The node stops. At its next start, it removes its ballast file and its
+    checkpoints. If that is too little, it waits until there is enough free space.
     """
 
 

@@ -381,5 +381,5 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
-    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = refuse
+    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse

@@ -15,7 +15,7 @@ import structlog
 
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
 from nodes.service.validation import validate_get_request
-from nodes.service.writes import WriteHandler
+from nodes.service.writes import WriteHandler, may_use_reserve
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
@@ -195,7 +195,9 @@ class BatchExecutor:
         if not encoded_writes:
             return
         outcomes = await self._proposals.propose_writes(
-            list(encoded_writes.values()), timeout_s=get_remaining_timeout_s(context)
+            list(encoded_writes.values()),
+            may_use_reserve=all(map(may_use_reserve, writes.values())),
+            timeout_s=get_remaining_timeout_s(context),
         )
         for part_index, outcome in zip(encoded_writes, outcomes, strict=True):
             if outcome.HasField("failure"):

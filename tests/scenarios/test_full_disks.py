@@ -48,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def fill(cluster: Cluster, node: int, *, leave: int) -> None:
     """Fill the disk of a node, and leave some bytes free. The node continues to write meanwhile."""
-    with (cluster.data(node) / "ballast").open("ab") as file:
+    with (cluster.data(node) / "filler").open("ab") as file:
         found = os.statvfs(file.fileno())
         size = found.f_bavail * found.f_frsize - leave
         while size > 0:
@@ -60,7 +60,7 @@ def fill(cluster: Cluster, node: int, *, leave: int) -> None:
 
 
 def make_room(cluster: Cluster, node: int) -> None:
-    (cluster.data(node) / "ballast").unlink()
+    (cluster.data(node) / "filler").unlink()
 
 
 def disk(cluster: Cluster, node: int, client: Client) -> node_pb2.DiskSpace:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.raft.peers import PeerClocks, PeerLink
+from nodes.raft.peers import DiskState, PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
@@ -42,7 +42,7 @@ async def test_link_reconnects_to_stalled_peer(monkeypatch):
         address=address,
         max_bytes=1 << 24,
         clock=lambda: 0.0,
-        disk_full=False,
+        disk_state=DiskState(),
         on_unreachable=lost.append,
         on_refused=lambda _: None,
     )
