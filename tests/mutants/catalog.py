@@ -543,8 +543,22 @@ self._working.sessions._sessions = sessions._sessions
         "full-disk-takes-writes",
         breaks="a leader accepts writes until its disk has no free byte",
         kill="pytest tests/unit/nodes/service/test_free_space.py",
-        where="nodes.service.free_space:FreeSpaceMonitor.find_disk_full_error",
-        changes={"not watermark.accepts_writes": "watermark.free < 0"},
+        where="nodes.service.free_space:FreeSpaceMonitor.admit_command",
+        changes={"not watermark.accepts_write(size_bytes, may_use_reserve=may_use_reserve)": "watermark.free < 0"},
+    ),
+    Mutant(
+        "drop-frees-nothing",
+        breaks="the space of a dropped database stays in use",
+        kill="pytest tests/unit/nodes/service/test_compactor.py",
+        where="nodes.service.compactor:Compactor.reclaim_space",
+        changes={"self._compact_dropped_ranges(engine)": "engine.flush()"},
+    ),
+    Mutant(
+        "start-removes-live-tables",
+        breaks="a node with a full disk removes tables that its store uses",
+        kill="pytest tests/unit/nodes/service/test_compactor.py",
+        where="nodes.service.ballast:_remove_unfinished_tables",
+        changes={"path.name not in live_names": "path.stem not in live_names"},
     ),
     # Indexes that are built in steps.
     Mutant(

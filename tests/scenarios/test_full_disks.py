@@ -152,6 +152,9 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
         assert daemon.failure is DiskOutOfSpace, daemon.tail()
         assert "waits until there is enough free space" in daemon.tail()
     daemon.kill()
+    # Without its ballast file, it has nothing to remove.
+    (cluster.data(node) / "ballast").unlink(missing_ok=True)
+    fill(cluster, node, leave=0)
     daemon.start()
     until(lambda: "waiting for free space on the disk" in daemon.tail(5), 30, "it waits for room")
     advanced(writers)
