@@ -47,6 +47,7 @@ class ConditionKind(StrEnum):
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
     DISK_LOW = "disk-low", Topic.DISKS
+    SPACE_HELD = "space-held", Topic.DISKS
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
     DUPLICATE_KEY = "duplicate-key", Topic.INDEXES

@@ -22,7 +22,7 @@ from quiesce.errors import (
 )
 from quiesce.text import DAY_MS, format_age, format_amount, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
-from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
@@ -182,9 +182,28 @@ def _check_disks(state: HealthState) -> Iterator[Condition]:
             problem = "full, so the node accepts no writes" if disk.full else "nearly full"
             yield Condition(
                 Kind.DISK_LOW, str(node), _ERROR if disk.full else _WARNING, f"The disk of node {node} is {problem}.",
-                "Free some space, or use a larger disk: docs/guide/disks.md",
-                detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved",
+                "Free some space: remove other files, drop a database, or use a larger disk. See docs/guide/disks.md.",
+                detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved"
+                + (f", about {format_size(disk.dropped_bytes)} of dropped data not freed yet" if disk.dropped_bytes else ""),
             )  # fmt: skip
+        if disk.holders:
+            held_size = format_size(max(holder.bytes for holder in disk.holders))
+            names = [_describe_space_holder(holder) for holder in disk.holders]
+            yield Condition(
+                Kind.SPACE_HELD, str(node), _WARNING,
+                f"About {held_size} on node {node} are held by {names[0]}{' and others' if names[1:] else ''}.",
+                "Wait for their end, or end them. Their clients and backups then move to another node, or fail.",
+                f"quiesce nodes release-space {node}",
+                detail="; ".join(names) if names[1:] else "",
+            )  # fmt: skip
+
+
+def _describe_space_holder(holder: SpaceHolder) -> str:
+    if holder.kind == SpaceHolder.KIND_VIEW:
+        return f"a view of client {holder.name} (open for {format_duration(holder.age_ms / 1000)})"
+    if holder.kind == SpaceHolder.KIND_BACKUP:
+        return f"the checkpoint of a backup (epoch {holder.name})"
+    return "the checkpoint of a state transfer"
 
 
 def _check_certificates(state: HealthState) -> Iterator[Condition]:

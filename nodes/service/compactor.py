@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -20,7 +20,7 @@ from nodes.service.ballast import Ballast
 from nodes.service.requests import ReadCall
 from nodes.service.watermark import Watermark
 from nodes.store.compaction import estimate_compaction_bytes, estimate_dropped_bytes, find_dropped_ranges
-from nodes.store.engine import FAMILIES, Engine, KeyRange
+from nodes.store.engine import FAMILIES, Engine, KeyRange, Table
 from nodes.store.store import Store
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
@@ -53,6 +53,8 @@ class Compactor:
         self.ballast = ballast
         self._scans = scans
         self._engine: Engine | None = None
+        # The tables of each column family at the last estimate. There may be too many for ten estimates per second.
+        self._estimated_tables: list[Sequence[Table]] = []
         # The ranges that await their compaction, each with RocksDB's sequence number at its deletion.
         self._dropped: dict[KeyRange, int] = {}
         self._needs_flush = False
@@ -79,8 +81,13 @@ class Compactor:
         """Tell the watermark what the largest compaction needs. Pause compactions while it does not fit. Blocking."""
         engine, watermark = self._store.engine, self._watermark
         is_ample = not watermark.reserve or watermark.free > watermark.reserve + _AMPLE_BYTES
-        # A flush may run at the same time.
-        watermark.compaction_bytes = 0 if is_ample else _estimate_largest_compaction(engine, {}) + engine.memtable_bytes
+        tables = [] if is_ample else [engine.list_tables(family) for family in FAMILIES]
+        if tables != self._estimated_tables:
+            self._estimated_tables = tables
+            # A flush may run at the same time.
+            watermark.compaction_bytes = (
+                0 if is_ample else _estimate_largest_compaction(engine, {}) + engine.memtable_bytes
+            )
         # Each change writes a file, so there is a gap between the two thresholds.
         margin_bytes = watermark.floor if engine.compactions_paused else 0
         paused = watermark.free < watermark.compaction_threshold + margin_bytes
@@ -100,11 +107,13 @@ class Compactor:
             # A running compaction could take this space too, and leave none for the next start.
             if ballast.size_bytes and not self._store.engine.is_compacting():
                 ballast.release()
-        elif missing_bytes < 0 or (
-            missing_bytes and watermark.free - missing_bytes >= watermark.write_threshold * 1.25
+        elif missing_bytes < 0 or 0 < missing_bytes <= watermark.free - max(
+            watermark.reserve, watermark.append_threshold
         ):
             ballast.allocate()
+            watermark.missing_ballast_bytes = 0
             watermark.measure_free_space()
+        watermark.missing_ballast_bytes = max(0, ballast.target_bytes - ballast.size_bytes)
 
     def reclaim_space(self) -> None:
         """Compact the dropped ranges that no view reads, if the free space allows it. Blocking, maybe for minutes."""

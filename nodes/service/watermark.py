@@ -2,7 +2,7 @@
 
 | free space below  | what stops                                                                       |
 |-------------------|----------------------------------------------------------------------------------|
-| max(R, C + R/2)   | writes of clients                                                                |
+| max(R, C + R/2)   | writes of clients. They never take the space of a removed ballast file           |
 | max(R/2, C + R/4) | appends on a follower, unless they are small or it may use its reserve           |
 | C + R/4           | automatic compactions                                                            |
 | R/8               | the coordinator's writes and backups, after the ballast file has been used       |
@@ -39,6 +39,8 @@ class Watermark:
         self.reserve = reserve_bytes
         # The most that one compaction writes. The compactor sets it.
         self.compaction_bytes = 0
+        # The size that the ballast file lacks. Writes of clients must leave that space too. The compactor sets it.
+        self.missing_ballast_bytes = 0
         # Whether this follower may use its reserve to catch up. The monitor sets it.
         self.may_use_reserve = False
         # The size of the commands that were admitted and have no outcome yet. Only the event loop changes it.
@@ -52,7 +54,8 @@ class Watermark:
     @property
     def write_threshold(self) -> int:
         """The free bytes below which the writes of clients are refused."""
-        return self.reserve and max(self.reserve, self.compaction_bytes + self.reserve // 2)
+        needed_bytes = max(self.reserve, self.compaction_bytes + self.reserve // 2)
+        return self.reserve and needed_bytes + self.missing_ballast_bytes
 
     @property
     def append_threshold(self) -> int:

@@ -312,24 +312,133 @@ class DiskSpace(_message.Message):
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    BALLAST_BYTES_FIELD_NUMBER: _builtins.int
+    DROPPED_BYTES_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
     reserve_bytes: _builtins.int
-    """The free space that the node keeps. Below it, the node accepts no writes, and leads only if no other node can."""
+    """The free space that the node keeps. Below it, the node accepts no writes, and leads only if no other node can.
+    It is `disk_reserve`, or more if a compaction needs more.
+    """
     full: _builtins.bool
+    ballast_bytes: _builtins.int
+    """The size of the ballast file. 0: there is none."""
+    dropped_bytes: _builtins.int
+    """About how many bytes of dropped data await their compaction."""
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
+        """What keeps dropped data on the disk, or any old tables on a full disk. Of the views, only the oldest few."""
+
     def __init__(
         self,
         *,
         free_bytes: _builtins.int = ...,
         reserve_bytes: _builtins.int = ...,
         full: _builtins.bool = ...,
+        ballast_bytes: _builtins.int = ...,
+        dropped_bytes: _builtins.int = ...,
+        holders: _abc.Iterable[Global___SpaceHolder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["free_bytes", b"free_bytes", "full", b"full", "reserve_bytes", b"reserve_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballast_bytes", b"ballast_bytes", "dropped_bytes", b"dropped_bytes", "free_bytes", b"free_bytes", "full", b"full", "holders", b"holders", "reserve_bytes", b"reserve_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiskSpace: _TypeAlias = DiskSpace  # noqa: Y015
+
+@_typing.final
+class SpaceHolder(_message.Message):
+    """A view or a checkpoint that keeps tables which the store no longer needs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SpaceHolder._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: SpaceHolder._Kind.ValueType  # 0
+        KIND_VIEW: SpaceHolder._Kind.ValueType  # 1
+        """A scan, a query or an export."""
+        KIND_BACKUP: SpaceHolder._Kind.ValueType  # 2
+        """The checkpoint of a backup."""
+        KIND_TRANSFER: SpaceHolder._Kind.ValueType  # 3
+        """The checkpoint of a state transfer to another node."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: SpaceHolder.Kind.ValueType  # 0
+    KIND_VIEW: SpaceHolder.Kind.ValueType  # 1
+    """A scan, a query or an export."""
+    KIND_BACKUP: SpaceHolder.Kind.ValueType  # 2
+    """The checkpoint of a backup."""
+    KIND_TRANSFER: SpaceHolder.Kind.ValueType  # 3
+    """The checkpoint of a state transfer to another node."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    kind: Global___SpaceHolder.Kind.ValueType
+    name: _builtins.str
+    """The client's address for a view, the epoch for a backup, and the checkpoint's id for a state transfer."""
+    age_ms: _builtins.int
+    """How long a view has been open."""
+    bytes: _builtins.int
+    """About how many bytes it keeps. Other holders may keep the same bytes."""
+    def __init__(
+        self,
+        *,
+        kind: Global___SpaceHolder.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+        age_ms: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "bytes", b"bytes", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SpaceHolder: _TypeAlias = SpaceHolder  # noqa: Y015
+
+@_typing.final
+class ReleaseSpaceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSpaceRequest: _TypeAlias = ReleaseSpaceRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseSpaceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOLDERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
+        """The views and checkpoints that were ended."""
+
+    def __init__(
+        self,
+        *,
+        holders: _abc.Iterable[Global___SpaceHolder] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSpaceResponse: _TypeAlias = ReleaseSpaceResponse  # noqa: Y015
 
 @_typing.final
 class StateChange(_message.Message):

@@ -7,17 +7,20 @@ yields once more before that. All cases share one site, which is healthy before 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import shlex
 import shutil
 import signal
-from collections.abc import Callable, Collection, Generator
+import threading
+from collections.abc import Callable, Collection, Generator, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+import grpc
 import pytest
 
 from coordinator.health.conditions import Condition, ConditionKind
@@ -25,10 +28,13 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.v1.peer_pb2 import RebuildProgress
+from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
 from tests.authorities import change_authority_end
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
 from tests.scenarios.production import NAME, POLICY, Host, Production
+from tests.scenarios.small_disks import create_blob_database, write_blobs
 
 Case = Generator[None, Condition, None]
 VIEWS = ("status", "doctor", "page", "metrics", "webhook")
@@ -282,6 +288,47 @@ def fill_disk_of_node(site: Production) -> Case:
     condition = yield
     assert condition.remedy.startswith("Free some space")
     file.unlink()
+
+
+@contextlib.contextmanager
+def hold_view(site: Production, node: int, database: str) -> Iterator[None]:
+    """Keep reading from one view of a node during the block, unless the node ends the view."""
+    credentials = grpc.composite_channel_credentials(
+        grpc.ssl_channel_credentials(site.application_ca.read_bytes()),
+        grpc.access_token_call_credentials(site.application_token),
+    )
+    options = [("grpc.ssl_target_name_override", "quiesce")]
+    with grpc.secure_channel(f"{site.subnet}.{node}:7101", credentials, options) as channel:
+        records, done = RecordsStub(channel), threading.Event()
+        call = records.OpenView(OpenViewRequest(database=database))
+        request = ScanRequest(database=database, whole_database=True, limit=1, view=next(call).view)
+
+        def keep_reading() -> None:
+            with contextlib.suppress(grpc.RpcError):
+                while not done.wait(5):
+                    list(records.Scan(request, timeout=30))
+
+        reader = threading.Thread(target=keep_reading)
+        reader.start()
+        try:
+            yield
+        finally:
+            done.set()
+            reader.join()
+
+
+@provokes(ConditionKind.SPACE_HELD, "2")
+def drop_database_under_view(site: Production) -> Case:
+    with site.connect_application() as client:
+        create_blob_database(client, "junk")
+        write_blobs(client, "junk", 4 << 20)
+        with hold_view(site, 2, "junk"):
+            client.drop_database("junk")
+            condition = yield
+            assert "a view of client" in condition.summary
+            assert "1 view " in run_command(site, condition)
+            # The condition must end while this client still wants its view.
+            yield
 
 
 @provokes(ConditionKind.DUPLICATE_KEY, "names/User.name")

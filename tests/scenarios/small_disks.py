@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
-from quiesce.errors import DeadlineExceeded, DiskFull, NoLeader, OutcomeUnknown
+from quiesce.errors import DeadlineExceeded, DiskFull, EarlierWriteOpen, NoLeader, OutcomeUnknown
 from quiesce.records import RID, create_blob
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
@@ -83,7 +83,7 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
             written = client.write(database, [create_blob(blob, cluster=BLOB_CLUSTER) for blob in blobs])
         except DiskFull:
             break
-        except (DeadlineExceeded, OutcomeUnknown, NoLeader):
+        except (DeadlineExceeded, EarlierWriteOpen, OutcomeUnknown, NoLeader):
             continue
         hashes |= {record.rid: hash(blob) for record, blob in zip(written, blobs, strict=True)}
     return hashes

@@ -23,7 +23,7 @@ from tests.scenarios.small_disks import create_blob_database, fill_disk, read_di
 pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
 
 # The size of the disks in MiB, and the reserve. 1 GiB is the default of large disks; "" is the default of 5 %.
-SETTINGS = ((80, ""), (80, "20MiB"), (60, ""), (64, "16MiB")) * 2 + ((1_850, "1GiB"), (400, "100MiB"))
+SETTINGS = ((60, ""), (64, "16MiB"), (80, ""), (80, "20MiB")) * 2 + ((1_850, "1GiB"), (400, "100MiB"))
 ROUNDS = range(int(os.environ.get("DISK_ROUNDS", "4")))
 
 
@@ -57,7 +57,7 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
         acknowledged = {"shop": write_blobs(client, "shop", rng.choice([1, 5]) * MEBIBYTE), "junk": {}}
 
         def write_until_refused(batch_size: int) -> None:
-            with cluster.client(timeout_s=3) as writer:
+            with cluster.client(timeout_s=5) as writer:
                 acknowledged["junk"].update(write_blobs(writer, "junk", disk_bytes, batch_size=batch_size))
 
         with ThreadPoolExecutor() as pool:
@@ -91,3 +91,21 @@ def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> Non
         write_blobs(client, "junk", 50 * MEBIBYTE)
         assert read_disk(cluster, follower, client).full
         drop_and_await_writes(cluster, client)
+
+
+def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 100 * MEBIBYTE) as (cluster, disks), cluster.client() as client:
+        create_blob_database(client, "junk")
+        write_blobs(client, "junk", 15 * MEBIBYTE)
+        lease = client.admin.drain(2, "tests", "a backup that hangs", 600_000, keep_serving=True)
+        client.admin.checkpoint(lease.epoch)
+        client.drop_database("junk")
+
+        def is_held() -> bool:
+            disk = read_disk(cluster, 2, client)
+            return not disk.dropped_bytes and [holder.name for holder in disk.holders] == [str(lease.epoch)]
+
+        until(is_held, 60, "the node names the checkpoint")
+        free_bytes = read_free_bytes(disks[2])
+        assert "1 checkpoint." in quiesce("nodes", "release-space", "2", "--cluster", cluster.addresses).output
+        until(lambda: read_free_bytes(disks[2]) > free_bytes + 10 * MEBIBYTE, 60, "the space is free")

@@ -129,6 +129,7 @@ def test_drop_that_does_not_fit_takes_the_ballast(node: Node) -> None:
     assert not node.has_junk()
     node.set_free_bytes(RESERVE)
     assert not node.data.ballast.exists()
+    assert node.watermark.write_threshold == RESERVE + 4096
     node.set_free_bytes(2 * RESERVE)
     assert node.data.ballast.exists()
 
