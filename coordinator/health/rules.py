@@ -180,11 +180,11 @@ def _check_disks(state: HealthState) -> Iterator[Condition]:
         disk = status.disk
         if disk.full or disk.free_bytes < 2 * disk.reserve_bytes:
             problem = "full, so the node accepts no writes" if disk.full else "nearly full"
+            dropped = f", about {format_size(disk.dropped_bytes)} of dropped data to free" if disk.dropped_bytes else ""
             yield Condition(
                 Kind.DISK_LOW, str(node), _ERROR if disk.full else _WARNING, f"The disk of node {node} is {problem}.",
                 "Free some space: remove other files, drop a database, or use a larger disk. See docs/guide/disks.md.",
-                detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved"
-                + (f", about {format_size(disk.dropped_bytes)} of dropped data not freed yet" if disk.dropped_bytes else ""),
+                detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved{dropped}",
             )  # fmt: skip
         if disk.holders:
             held_size = format_size(max(holder.bytes for holder in disk.holders))
