@@ -31,9 +31,10 @@ _POLL_INTERVAL_S = 1.0
 _RECLAIM_INTERVAL_S = 10.0
 # No compaction writes this much. With more free space beyond the reserve, the tables are not examined.
 _AMPLE_BYTES = 16 << 30
-# Younger views and smaller amounts are not worth a report.
+# Younger views are not worth a report.
 _MIN_HOLDER_AGE_S = 5.0
-_MIN_HELD_BYTES = MEBIBYTE
+# Less is worth neither a compaction nor a report.
+_MIN_BYTES = MEBIBYTE
 _log = structlog.get_logger("disk")
 
 
@@ -144,7 +145,7 @@ class Compactor:
             read: SpaceHolder(kind=SpaceHolder.KIND_VIEW, name=read.peer, age_ms=int(age_s * 1000), bytes=held_bytes)
             for read, started_s in self._scans.items()
             if (age_s := now_s - started_s) >= _MIN_HOLDER_AGE_S
-            and held_bytes >= _MIN_HELD_BYTES
+            and held_bytes >= _MIN_BYTES
             and (self.dropped_bytes or started_s < self._reclaimed_at_s or self._watermark.full)
         }
 
@@ -157,7 +158,7 @@ class Compactor:
                 bytes=obsolete_bytes + self.dropped_bytes,
             )
             for path, obsolete_bytes in self._checkpoint_bytes.items()
-            if obsolete_bytes + self.dropped_bytes >= _MIN_HELD_BYTES
+            if obsolete_bytes + self.dropped_bytes >= _MIN_BYTES
             and (self.dropped_bytes or path in self._checkpoints_at_reclaim or self._watermark.full)
         }
 
@@ -176,6 +177,16 @@ class Compactor:
                 self._dropped.setdefault(key_range, engine.get_oldest_view_sequence())
 
     def _compact_dropped_ranges(self, engine: Engine) -> None:
+        table_bytes = sum(
+            table.size_bytes
+            for family, ranges in _group_by_family(self._dropped).items()
+            for table in engine.list_tables(family)
+            if any(key_range.overlaps(table) for key_range in ranges)
+        )
+        if table_bytes + engine.measure_memtable_bytes() < _MIN_BYTES:
+            # RocksDB's own compactions free that in time.
+            self._dropped, self._needs_flush, self.lacks_space = {}, False, False
+            return
         if self._needs_flush:
             if not self._check_free_space(engine.measure_memtable_bytes()):
                 return
@@ -184,19 +195,21 @@ class Compactor:
             self._needs_flush = False
         # A compaction would copy the data that an older view can still read.
         oldest_sequence = engine.get_oldest_view_sequence()
-        ranges = {key_range: sequence for key_range, sequence in self._dropped.items() if sequence <= oldest_sequence}
+        due_ranges = {
+            key_range: sequence for key_range, sequence in self._dropped.items() if sequence <= oldest_sequence
+        }
         # A checkpoint keeps the input of each step, so the outputs of the steps add up.
         steps = 3 if self._data.list_checkpoint_directories() else 1
-        if not ranges or not self._check_free_space(steps * _estimate_largest_compaction(engine, ranges)):
+        if not due_ranges or not self._check_free_space(steps * _estimate_largest_compaction(engine, due_ranges)):
             return
         started_s = time.monotonic()
-        for key_range in sorted(ranges):
+        for key_range in sorted(due_ranges):
             self._store.close_spare_iterators()
             engine.compact_range(key_range)
             del self._dropped[key_range]
         self._reclaimed_at_s = time.monotonic()
         self._checkpoints_at_reclaim = set(self._data.list_checkpoint_directories())
-        _log.info("dropped data compacted", ranges=len(ranges), seconds=round(self._reclaimed_at_s - started_s, 1))
+        _log.info("dropped data compacted", ranges=len(due_ranges), seconds=round(self._reclaimed_at_s - started_s, 1))
         # `compact_range` reports no failure. What it has left is tried again.
         self._add_leftover_ranges(engine)
 
