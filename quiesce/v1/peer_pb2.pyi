@@ -127,10 +127,16 @@ class RaftBatch(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
+    REFUSES_WRITES_FIELD_NUMBER: _builtins.int
+    DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
     """The sender's disk is full. It should lead only if no other node can."""
+    refuses_writes: _builtins.bool
+    """The sender refuses the writes of clients, because disks are full. If it leads, its followers may use their reserve."""
+    dropped_databases: _builtins.int
+    """How many databases were ever dropped in the sender's state. A follower with fewer may use its reserve to catch up."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -141,10 +147,12 @@ class RaftBatch(_message.Message):
         messages: _abc.Iterable[_builtins.bytes] | None = ...,
         clock_ms: _builtins.int = ...,
         disk_full: _builtins.bool = ...,
+        refuses_writes: _builtins.bool = ...,
+        dropped_databases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,7 +74,7 @@ async def test_link_leaves_an_address_at_which_another_node_answers() -> None:
         address=addresses[3],
         max_bytes=1 << 24,
         clock=lambda: 0.0,
-        disk_full=False,
+        disk_state=DiskState(),
         on_unreachable=lambda _: None,
         on_refused=lambda _: None,
     )
