@@ -37,7 +37,7 @@ from quiesce_core.server.tls import read_certificate_expiry
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
-_MAX_LISTED_VIEWS = 5
+_MAX_LISTED_HOLDERS = 10
 
 
 @dataclass(kw_only=True, eq=False)
@@ -264,7 +264,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 await self.verification.remove_checkpoint(int(holder.name))
             else:
                 await self.consensus.remove_outgoing_checkpoint(holder.name)
-        return node_pb2.ReleaseSpaceResponse(holders=[*reads.values(), *checkpoints.values()])
+        return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
 
     async def ComputeContentId(
         self, request: verify_pb2.ComputeContentIdRequest, context: Context
