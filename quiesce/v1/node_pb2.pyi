@@ -327,7 +327,7 @@ class DiskSpace(_message.Message):
     """About how many bytes of dropped data await their compaction."""
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
-        """What keeps dropped data on the disk, or any old tables on a full disk. Of the views, only the oldest few."""
+        """What keeps dropped data on the disk, or any old tables on a full disk. At most ten, checkpoints first."""
 
     def __init__(
         self,
@@ -422,19 +422,20 @@ Global___ReleaseSpaceRequest: _TypeAlias = ReleaseSpaceRequest  # noqa: Y015
 class ReleaseSpaceResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    HOLDERS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
-        """The views and checkpoints that were ended."""
-
+    VIEWS_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    views: _builtins.int
+    """How many views were ended, and how many checkpoints were removed."""
+    checkpoints: _builtins.int
     def __init__(
         self,
         *,
-        holders: _abc.Iterable[Global___SpaceHolder] | None = ...,
+        views: _builtins.int = ...,
+        checkpoints: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoints", b"checkpoints", "views", b"views"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
