@@ -103,9 +103,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 ballast_bytes=self.compactor.ballast.size_bytes,
                 dropped_bytes=self.compactor.dropped_bytes,
                 holders=[
-                    *list(self.compactor.find_holding_reads().values())[:_MAX_LISTED_VIEWS],
                     *self.compactor.find_holding_checkpoints().values(),
-                ],
+                    *self.compactor.find_holding_reads().values(),
+                ][:_MAX_LISTED_HOLDERS],
             ),
             **read_certificate_expiry()._asdict(),
             supported_level=LEVEL,

@@ -15,7 +15,7 @@ from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_size
-from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease, SpaceHolder
+from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import (
@@ -206,20 +206,19 @@ def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
 @cluster_option
 @pass_output
 def release_space(output: Output, node_id: int, cluster: str) -> None:
-    """End the views and checkpoints that hold disk space on a node.
+    """End the views and checkpoints that hold disk space.
 
     $ quiesce nodes release-space 2
 
     Their scans, queries, exports and backups move to another node, or fail.
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        holders = client.admin.release_space(node_id)
-    views = sum(holder.kind == SpaceHolder.KIND_VIEW for holder in holders)
-    checkpoints = len(holders) - views
+        response = client.admin.release_space(node_id)
+    views, checkpoints = response.views, response.checkpoints
     output.print_result(
         {"node_id": node_id, "views": views, "checkpoints": checkpoints},
         f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
-        if holders
+        if views or checkpoints
         else f"No view and no checkpoint holds space on node {node_id}.",
     )
 
