@@ -145,8 +145,8 @@ class MissingSnapshotMonitor:
 def _format_missing_message(snapshot_id: str, location: str, since_ms: int) -> str:
     command = shlex.join(["quiesce", "snapshots", "delete", snapshot_id, "--force", "--repository", location])
     return (
-        f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back with "
-        f"`quiesce repository copy`, or accept the loss with `{command}`"
+        f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back (see "
+        f"`quiesce repository copy --help`), or accept the loss with `{command}`"
     )
 
 

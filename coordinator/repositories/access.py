@@ -43,7 +43,13 @@ from quiesce_core.repository.protection import (
 )
 from quiesce_core.repository.recovery_kit import check_receipts
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.summary import DrillRecord, put_drill_record, summarise_all_snapshots, summarise_snapshots
+from quiesce_core.repository.summary import (
+    DrillRecord,
+    measure_stored_bytes,
+    put_drill_record,
+    summarise_all_snapshots,
+    summarise_snapshots,
+)
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
@@ -60,6 +66,7 @@ _STALL_POLL_S = 1.0
 _LOCK_DAYS_TIMEOUT_S = 2.0
 # The health monitor waits six seconds for the status of all repositories.
 _STATUS_TIMEOUT_S = 3.0
+_MEASURE_TIMEOUT_S = 10.0
 
 
 class BackgroundThreads:
@@ -228,6 +235,7 @@ class Repositories:
         """
         expected = self.known_repositories.get_expected_protection(location)
         status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
+        status.address_with_profile = self.known_repositories.add_profile(location)
         try:
             try:
                 # Reads may work while writes hang.
@@ -255,6 +263,12 @@ class Repositories:
             status.error_reason = error.reason()
             status.error_fields.update(error.fields)
         return status
+
+    async def add_stored_bytes(self, status: snapshot_pb2.RepositoryStatus) -> None:
+        """Set the size in the status of a repository, unless the listing fails or takes too long."""
+        with contextlib.suppress(TimeoutError, QuiesceError):
+            async with asyncio.timeout(_MEASURE_TIMEOUT_S):
+                status.stored_bytes = await self._threads.run_with_repository(status.address, measure_stored_bytes)
 
     def _inspect_repository(self, location: str) -> tuple[Protection, snapshot_pb2.KitReceipts]:
         """Return the protection of a repository, and whether its recovery kits are current."""

@@ -394,7 +394,7 @@ class BackupPolicy:
 
         Otherwise the restored cluster would write to the repositories of the original cluster, and delete from them.
         """
-        text = "restored with the cluster, and paused. Resume it with `quiesce policies resume`"
+        text = "restored with the cluster, and paused. Check its repositories, and resume it"
         return BackupPolicy(
             self.spec,
             PolicyRuns(Timetable(decided_ms=0, paused=True)),

@@ -525,9 +525,14 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             )
         ).pins
 
-    async def list_repositories(self, repository: str = "") -> builtins.list[snapshot_pb2.RepositoryStatus]:
-        """Return the expected and the actual protection of one repository of the coordinator; empty: of all."""
-        request = arguments.build_message(snapshot_pb2.ListRepositoriesRequest, repository=repository)
+    async def list_repositories(
+        self, repository: str = "", *, measure: bool = False
+    ) -> builtins.list[snapshot_pb2.RepositoryStatus]:
+        """Return the expected and the actual protection of one repository of the coordinator; empty: of all.
+
+        With `measure`, also return the stored bytes.
+        """
+        request = arguments.build_message(snapshot_pb2.ListRepositoriesRequest, repository=repository, measure=measure)
         pages = await self._fetch_all_pages(lambda stub: stub.ListRepositories, request, "listing the repositories")
         return [status for page in pages for status in page.repositories]
 

@@ -13,7 +13,7 @@ from enum import StrEnum
 
 from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration, format_node_ids
+from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.latency_pb2 import ClientWait
@@ -47,6 +47,8 @@ class Headline:
     parts: tuple[str | int, ...]
     # Further facts that an operator should know, each with the same form.
     notes: tuple[tuple[str | int, ...], ...] = ()
+    # Shown on demand.
+    detail: str = ""
 
 
 # --- Can I restore, and to when?
@@ -65,27 +67,24 @@ def build_restore_headline(
 
     `repository_errors` has the errors of repositories whose snapshots are unknown, by name.
     """
-    notes: list[tuple[str | int, ...]] = [
-        (f"The snapshots in {repository} are unknown: {error.message()}",)
-        for repository, error in (repository_errors or {}).items()
-    ]
-    if damaged := [snapshot for snapshot in snapshots if snapshot.damage]:
-        more = f" Other damaged snapshots: {len(damaged) - 1}." if len(damaged) > 1 else ""
-        notes.append((f"Snapshot {damaged[0].id} is damaged: {damaged[0].damage}.{more}",))
+    detail = " ".join(f"Repository {name}: {error.message()}" for name, error in (repository_errors or {}).items())
+    notes: list[tuple[str | int, ...]] = []
+    if damaged_count := sum(bool(snapshot.damage) for snapshot in snapshots):
+        notes.append((f"The view Snapshots lists {format_amount(damaged_count, 'snapshots')} with damage.",))
     newest = find_newest_snapshot(snapshots)
     if newest is None:
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
-        return Headline(Urgency.BAD, (text,), tuple(notes))
+        return Headline(Urgency.BAD, (text,), tuple(notes), detail)
     parts = ("Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to ", newest.log_position.time_ms)
     verified_position_ms = max(
         (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
     )
-    level = Urgency.WARN if notes or not newest.complete else Urgency.GOOD
+    level = Urgency.WARN if notes or detail or not newest.complete else Urgency.GOOD
     if newest.verified_ms:
         notes.append(("A test restore has verified this snapshot ", newest.verified_ms, "."))
     elif verified_position_ms:
         notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
-    return Headline(level, (*parts, "."), tuple(notes))
+    return Headline(level, (*parts, "."), tuple(notes), detail)
 
 
 class DayState(StrEnum):
@@ -94,6 +93,8 @@ class DayState(StrEnum):
     VERIFIED = "verified"
     MADE = "made"
     RUNNING = "running"
+    # A backup succeeded, but no repository that can be read has its snapshot.
+    UNKNOWN = "unknown"
     # A backup succeeded, and retention has deleted its snapshot.
     DELETED = "deleted"
     FAILED = "failed"
@@ -139,7 +140,7 @@ def build_calendar(
         due_times_ms: when backups were due.
         zone: the zone whose days are shown.
         now_ms: Unix milliseconds.
-        snapshots_complete: `snapshots` is complete. Otherwise a missing one counts as kept.
+        snapshots_complete: `snapshots` is complete. Otherwise the state of a missing one is unknown.
     """
     today = _to_local_date(now_ms, zone)
     days = {
@@ -182,7 +183,7 @@ def _job_to_calendar_run(
         snapshot = snapshots.get(job.snapshot_id)
         if snapshot is not None:
             return _snapshot_to_calendar_run(snapshot, job)
-        state = DayState.DELETED if snapshots_complete else DayState.MADE
+        state = DayState.DELETED if snapshots_complete else DayState.UNKNOWN
         return CalendarRun(job.started_ms, state, job.id, job.snapshot_id)
     state = DayState.RUNNING if job.state == JobState.JOB_STATE_RUNNING else DayState.FAILED
     error = job.error_message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
@@ -215,19 +216,13 @@ def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     ]
     level = Urgency.NOTE if parts else Urgency.GOOD
     if unreachable:
-        parts.insert(
-            0, (f"{format_node_ids(unreachable).capitalize()} {'do' if len(unreachable) > 1 else 'does'} not answer.",)
-        )
+        # Which ones do not answer is a condition.
+        serving_count = sum(status.serving == ServingState.SERVING_STATE_SERVING for status in statuses.values())
+        parts.insert(0, (f"Nodes that serve clients: {serving_count} of {len(nodes)}.",))
         level = Urgency.WARN
     if not any(status.role == NodeRole.NODE_ROLE_LEADER for status in statuses.values()):
         reachable_voters = sum(node in statuses for node in voters)
-        reason = (
-            f"only {reachable_voters} of {len(voters)} voters answer"
-            if reachable_voters <= len(voters) // 2
-            else "no node leads"
-        )
-        parts.insert(0, (f"The cluster accepts no writes: {reason}.",))
-        level = Urgency.BAD
+        return Headline(Urgency.BAD, (f"{reachable_voters} of {len(voters)} voters answer, and none leads.",))
     if not parts:
         summary = "The node serves clients." if len(nodes) == 1 else f"All {len(nodes)} nodes serve clients."
         parts = [(f"None. {summary}",)]
@@ -281,6 +276,17 @@ def build_retention_headline(plans: Mapping[str, Sequence[RetentionDecision]]) -
     return Headline(Urgency.GOOD, parts[0], tuple(parts[1:]))
 
 
+# --- Where are my backups?
+
+
+def build_repositories_headline(repositories: Sequence[str]) -> Headline:
+    """Return which repositories have the newest snapshot."""
+    if not repositories:
+        return Headline(Urgency.NOTE, ("No repository that can be read has a snapshot of this cluster.",))
+    only = "only " if len(repositories) == 1 else ""
+    return Headline(Urgency.GOOD, (f"The newest snapshot is {only}in {' and '.join(repositories)}.",))
+
+
 # --- What did the last backup cost my clients?
 
 
@@ -296,17 +302,24 @@ def build_impact_headline(job: Job | None) -> Headline:
         for kind in ("writes", "reads")
         if getattr(during, kind)
     ]
-    nothing = "No calls of clients were measured yet." if running else "Nothing: clients made no calls."
+    if running:
+        nothing = "No calls of clients were measured yet."
+    else:
+        nothing = "Nothing: clients made no calls." if job.clients.HasField("during") else "No calls were measured."
     parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
+    if calls:
+        parts.append(
+            (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
+        )
     level = Urgency.NOTE if running else Urgency.GOOD
     if job.clients.over_budget_ms:
         budget, over = format_exact_duration(job.clients.budget_ms), format_duration(job.clients.over_budget_ms / 1000)
         parts.append((f"The latency was above the budget of {budget} for {over}.",))
         level = Urgency.WARN
     if job.error_message:
-        parts.insert(0, (f"The backup failed: {job.error_message}",))
+        parts.insert(0, ("The backup failed.",))
         level = Urgency.WARN
-    return Headline(level, parts[0], tuple(parts[1:]))
+    return Headline(level, parts[0], tuple(parts[1:]), job.error_message)
 
 
 def _get_p99_us(wait: ClientWait, kind: str) -> int:

@@ -29,6 +29,7 @@ from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.node_pb2 import Member, NodeStatus
+from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
@@ -47,6 +48,7 @@ _PAGE_DIRECTORY = Path(__file__).with_name("page")
 _NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
 _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "backups": {"policies": [], "snapshots": [], "jobs": []},
+    "repositories": {"repositories": []},
     "job": {"job": None},
     "retention": {"decisions": {}},
 }
@@ -97,10 +99,12 @@ class StatusPage:
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
+        self._lineage: Lineage | None = None
         self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
             ("GET", "health"): self._read_health,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
+            ("GET", "repositories"): self._read_repositories,
             ("GET", "job"): self._read_job,
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
@@ -148,12 +152,18 @@ class StatusPage:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
         except (ValueError, OSError):
             zone = ZoneInfo("UTC")
+        return await self._get_backup_reader(request).read_overview(await self._fetch_lineage(request), zone)
+
+    async def _read_repositories(self, request: WebRequest) -> dict[str, Any]:
+        return await self._get_backup_reader(request).read_repositories(await self._fetch_lineage(request))
+
+    async def _fetch_lineage(self, request: WebRequest) -> Lineage | None:
+        """Return the history of the cluster, because clusters may share a repository. None: no node has answered."""
         client = request.session.client
-        if client.cluster_id is None:
-            # Clusters may share a repository.
+        if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
-                await client.admin.members()
-        return await self._get_backup_reader(request).read_overview(client.cluster_id, zone)
+                self._lineage = Lineage.from_member_list(await client.admin.members())
+        return self._lineage
 
     async def _read_job(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_job(request.get_path_argument(1))
@@ -163,7 +173,7 @@ class StatusPage:
 
     async def _read_snapshot(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_snapshot_details(
-            request.get_path_argument(1), request.options.get("place", "")
+            request.get_path_argument(1), request.options.get("repository", "")
         )
 
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:

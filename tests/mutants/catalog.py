@@ -981,6 +981,13 @@ not content or (document := unseal_json(content)).pop("boot", "") is None
     ),
     # The status page.
     Mutant(
+        "page-offers-snapshots-of-another-history",
+        breaks="the status page: it offers to restore a snapshot of another cluster",
+        kill="pytest tests/unit/quiesce_tools/web/test_backups.py",
+        where="quiesce_tools.web.backups:SnapshotInventory.select_by_history",
+        changes={"lineage.includes(copy)": "True"},
+    ),
+    Mutant(
         "stopped-schedule-looks-good",
         breaks="the status page: a day on which no backup started is not marked as missed",
         kill="pytest tests/unit/quiesce_tools/web/test_headlines.py",

@@ -138,7 +138,7 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
     assert list((await snapshots.explain("s3")).decision.reasons) == ["last 2 of 2"]
     assert list((await snapshots.explain("s1")).decision.reasons) == ["pinned: the auditors look at it (ann)"]
     assert not (await snapshots.explain("s0")).decision.keep
-    assert "only `quiesce snapshots delete`" in (await snapshots.explain("by-hand")).decision.reasons[0]
+    assert "only an operator" in (await snapshots.explain("by-hand")).decision.reasons[0]
     assert "another cluster" in (await snapshots.explain("elsewhere")).decision.reasons[0]
 
     applied = await client.apply("nightly")

@@ -102,7 +102,7 @@ def test_calendar_day_states() -> None:
     lost = SnapshotSummary(id=f"s{days[1]}", damage="it has disappeared")
     assert build_calendar(jobs, {lost.id: lost}, (), UTC, NOW)[-2].state is DayState.FAILED
     # The repository cannot be read, so the snapshot may still be there.
-    assert build_calendar([make_job(NOW - 1)], {}, (), UTC, NOW, snapshots_complete=False)[-1].state is DayState.MADE
+    assert build_calendar([make_job(NOW - 1)], {}, (), UTC, NOW, snapshots_complete=False)[-1].state is DayState.UNKNOWN
 
 
 def test_days_without_a_backup_are_missed_also_for_frequent_policies() -> None:
@@ -144,11 +144,10 @@ def test_nodes_headline() -> None:
     text = "Node 2 is drained: snapshot s"
     assert (drained.level, drained.parts) == (Urgency.NOTE, (text, ". It returns by ", NOW + 5, " at the latest."))
     one_lost = build_nodes_headline([make_node(1), make_node(2), make_unreachable_node(3)])
-    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Node 3 does not answer.",))
+    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Nodes that serve clients: 2 of 3.",))
     majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)])
     assert majority_lost.level is Urgency.BAD
-    assert majority_lost.parts == ("The cluster accepts no writes: only 1 of 3 voters answer.",)
-    assert majority_lost.notes == (("Nodes 1, 3 do not answer.",),)
+    assert majority_lost.parts == ("1 of 3 voters answer, and none leads.",)
 
 
 def test_impact_headline() -> None:
@@ -158,7 +157,9 @@ def test_impact_headline() -> None:
     )
     found = build_impact_headline(make_job(NOW, clients=clients))
     assert (found.level, found.parts) == (Urgency.GOOD, ("Writes took 9 ms instead of 8 ms (p99).",))
+    assert found.notes == (("Measured: 9 writes and 0 reads.",),)
     clients.over_budget_ms, clients.budget_ms = 2_000, 5
     assert build_impact_headline(make_job(NOW, clients=clients)).level is Urgency.WARN
     broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error_message="the disk is full"))
-    assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed: the disk is full",))
+    assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
+    assert broken.detail == "the disk is full"
