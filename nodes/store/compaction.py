@@ -41,13 +41,15 @@ def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped:
 
 
 def estimate_dropped_bytes(tables: Iterable[Table], dropped: Sequence[KeyRange]) -> int:
-    """Return about how many bytes of a column family are in `dropped`. A table with one end inside counts half."""
-    return sum(
-        table.size_bytes // 2
-        for table in tables
-        for key in (table.first_key, table.last_key)
-        if any(key_range.contains(key) for key_range in dropped)
-    )
+    """Return about how many bytes of a column family are in `dropped`. A table that is partly inside counts half."""
+    dropped_bytes = 0
+    for table in tables:
+        ranges = [key_range for key_range in dropped if key_range.overlaps(table)]
+        if any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in ranges):
+            dropped_bytes += table.size_bytes
+        elif ranges:
+            dropped_bytes += table.size_bytes // 2
+    return dropped_bytes
 
 
 def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, DatabaseSchema]) -> set[KeyRange]:

@@ -178,3 +178,15 @@ def test_start_on_full_disk_removes_only_dispensable_files(node: Node, monkeypat
     assert find_removed_files(RESERVE // 8) == {data.ballast}
     assert find_removed_files(0) == dispensable - {data.ballast}
     node.replica.state = Replica(data.path).state
+
+
+def test_view_is_named_if_dropped_data_shares_a_table(node: Node) -> None:
+    change = SchemaChange(create_cluster=RecordCluster(id=20, name="blobs"))
+    blob = create_blob(os.urandom(3 * MEBIBYTE), cluster=20)
+    node.replica.apply_ok(new_database("new"), alter(change, database="new"), write(blob, database="new"))
+    node.replica.apply_ok(write(create_blob(b"x", cluster=20), database="junk"))
+    with node.store.open_view():
+        node.scans[Mock(peer="10.0.0.5:4711")] = time.monotonic() - 60
+        node.replica.apply_ok(command(drop_database=DropDatabaseRequest(name="new")))
+        node.compactor.reclaim_space()
+        assert node.compactor.find_holding_reads()
