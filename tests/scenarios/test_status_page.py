@@ -63,6 +63,8 @@ def site(tmp_path: Path) -> Iterator[Production]:
         arguments = ("users", "create", "ada", "--role", "admin", "--password-file", "-")
         assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120).code
         site.run("policies", "create", _SECOND_POLICY, "--every", "7d", "--repository", "offsite")
+        # As the page says.
+        site.environment["QUIESCE_KEY_FILE"] = str(site.kit)
         yield site
 
 

@@ -58,7 +58,9 @@ export function RestoreView({ backups }) {
   return html`
     <${Headline} question="Can I restore, and to when?" resource=${backups}>
       ${data?.newest && html`<div class="next">
-        <${CopyableCommand} text=${commands[data.newest]} /></div>`}
+        <${CopyableCommand} text=${commands[data.newest]} />
+        ${data.snapshots.some(({ encrypted }) => encrypted) &&
+          html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
     <//>
     ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
       ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>

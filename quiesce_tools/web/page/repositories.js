@@ -16,7 +16,7 @@ function RepositoryRow({ repository }) {
     <td class="number">${readable ? formatNumber(repository.snapshots) : "unknown"}</td>
     <td><${Time} unixMs=${repository.newest_ms} withoutAge /></td>
     <td>${hasProtection ? (encrypted ? "encrypted" : "not encrypted") : "–"}</td>
-    <td>${hasProtection ? (lock_days ? `locked for ${lock_days} d` : "not locked") : "–"}</td>
+    <td class="nowrap">${hasProtection ? (lock_days ? `locked for ${lock_days} d` : "not locked") : "–"}</td>
     <td>${repository.policies.join(", ") || "–"}</td>
     <td>${copies.length > 0 ? copies.map((copy) => html`<p>${describeCopies(copy, readable)}</p>`) : "–"}</td>
   </tr>`;
