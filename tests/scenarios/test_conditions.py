@@ -37,6 +37,7 @@ from tests.scenarios.production import Production, open_empty_site
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 # The severities of conditions, by kind and subject.
 Severities = dict[tuple[str, str], str]
+_ORDERED_CASES = sorted(CASES, key=lambda case: case.runs_last)
 _METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
 # Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
 _SHORT_WAITS = """
@@ -191,7 +192,7 @@ def shared_site() -> Iterator[SharedSite]:
         yield site
 
 
-@pytest.mark.parametrize("case", sorted(CASES, key=lambda case: case.runs_last), ids=lambda case: case.provoke.__name__)
+@pytest.mark.parametrize("case", _ORDERED_CASES, ids=lambda case: case.provoke.__name__)
 def test_condition_is_shown_and_its_remedy_ends_it(
     shared_site: SharedSite, case: ConditionCase, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
