@@ -248,7 +248,9 @@ class Scheduler:
             UnknownPolicy: no policy has this name.
             UnknownSnapshot: the policy has no snapshot yet.
             DrillRunning: a drill of the policy is already running.
+            NotLeading: another coordinator runs the drills.
         """
+        self._jobs.check_is_leader()
         now_ms = self._clock()
 
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
