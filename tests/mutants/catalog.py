@@ -1531,7 +1531,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
     Mutant(
         "unknown-counts-as-resolved",
         breaks="a coordinator that loses its cluster reports the end of all alerts",
-        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k without_the_cluster",
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k is_not_resolved",
         where="coordinator.monitoring.alerts:AlertTracker._find_resolved_alerts",
         changes={"kind in BLINDING_KINDS": "False"},
     ),

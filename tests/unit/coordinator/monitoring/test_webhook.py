@@ -136,6 +136,11 @@ async def test_death_after_reporting_an_end_hides_no_later_alert(site: Site, mon
     assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
 
 
+async def test_unknown_condition_is_not_resolved(site: Site) -> None:
+    await site.run(a=[DISK_LOW])
+    assert await site.run(a=[replace(UNREACHABLE, kind=ConditionKind.STATE_UNKNOWN)]) == ["a firing state-unknown"]
+
+
 @pytest.mark.parametrize("fault", ["write", "scan", "hang"])
 async def test_each_coordinator_reports_once_without_the_cluster(
     site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
