@@ -17,7 +17,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY
 
 CERTIFICATES_DIRECTORY = "certs"
 CERTIFICATE_DAYS = 365
-_KEY_FILE = "repository.key"
+KEY_FILE = "repository.key"
 _DATA_DIRECTORY = "/var/lib/quiesce/node"
 _NODE_PORT = 7101
 # One coordinator works, and the other one takes over if it fails.
@@ -57,13 +57,15 @@ def parse_hosts(texts: Sequence[str]) -> list[Host]:
         host = Host(node_id, address, directory_name)
         if "/" in text or directory_name.startswith(".") or directory_name == CERTIFICATES_DIRECTORY:
             raise InvalidConfiguration(detail=f"--host: `{text}` is not HOST or HOST:PORT")
+        if to_client_address(address).startswith(("0.0.0.0:", "[::]:")) or host.coordinator_address.endswith(":0"):
+            raise InvalidConfiguration(detail=f"--host: other hosts cannot connect to `{text}`")
         for daemon_address in filter(
             None, (to_client_address(address), to_internal_address(address), host.coordinator_address)
         ):
-            if daemon_address in used_addresses:
+            if daemon_address.lower() in used_addresses:
                 detail = f"--host: two daemons would use {daemon_address}. A coordinator uses the port below its node's"
                 raise InvalidConfiguration(detail=detail)
-            used_addresses.add(daemon_address)
+            used_addresses.add(daemon_address.lower())
         hosts.append(host)
     return hosts
 
@@ -74,7 +76,7 @@ class ClusterPlan:
 
     Args:
         name: the name of the cluster.
-        hosts: all hosts.
+        hosts: all hosts. Empty: the cluster runs on Kubernetes.
         repositories: the addresses by name, with the default repository.
         keys: the keys of the repositories. Empty: all repositories are plain.
         await_restore: the nodes get their data from a snapshot.
@@ -117,7 +119,7 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
         )
         daemon_names.append(f"coordinator-{host.node_id}")
     if plan.keys:
-        files[_KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
+        files[KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
     for name, text in files.items():
         (host_directory / name).write_text(text)
     for name in daemon_names:
@@ -175,7 +177,7 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
 def _format_daemon_settings(plan: ClusterPlan, daemon_name: str, address: str) -> list[str]:
     settings = {"listen": _choose_listen_address(address), "advertise": address}
     settings["certificates"] = f"{CERTIFICATES_DIRECTORY}/{daemon_name}"
-    settings |= {"key_file": _KEY_FILE} if plan.keys else {}
+    settings |= {"key_file": KEY_FILE} if plan.keys else {}
     return _format_toml_pairs({**settings, "log_format": "json"})
 
 
