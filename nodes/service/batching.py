@@ -161,7 +161,7 @@ class BatchExecutor:
         finally:
             seconds = (now := time.monotonic()) - started_s
             # Also if the caller gave up, but not for refusals: many fast ones would hide slow calls.
-            if counts_latency and (client_requests := sum(map(is_client_request, requests.values()))):
+            if counts_latency and (client_requests := _count_client_requests(kind, requests.values())):
                 latencies = self._latencies.writes if kind == "write" else self._latencies.reads
                 latencies.record_latency(seconds, now, client_requests)
             if kind:
@@ -283,3 +283,13 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
 def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
     """Return whether a lookup ended at the size limit, not at the requested number of records."""
     return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
+
+
+def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:
+    """Return how many of these requests of one kind come from clients. A part without a request is none."""
+    if not kind:
+        return 0
+    return sum(
+        is_client_request(getattr(request, kind) if isinstance(request, CombineRequest.Part) else request)
+        for request in requests
+    )
