@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from coordinator.health.state import await_result_or_error
+from coordinator.health.state import ClockOffset, await_result_or_error
 from coordinator.state.documents import DocumentStore, define_json_class
 from quiesce import __version__
 from quiesce.client import AsyncClient
@@ -28,6 +28,7 @@ _MAX_MISSED_RENEWALS = 4
 _OLD_DOCUMENT_MS = 10 * 60_000
 # A coordinator that was removed on purpose is forgotten after this time.
 _FORGET_AFTER_MS = 7 * DAY_MS
+_NO_SKEW = ClockOffset(0, 0)
 
 
 class CoordinatorRecord(msgspec.Struct, frozen=True):
@@ -40,6 +41,8 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     certificate: CertificateExpiry
     registered_ms: int
     renewed_ms: int
+    # Compared with the clocks of the nodes.
+    clock_skew: ClockOffset = _NO_SKEW
 
 
 class CoordinatorRegistry:
@@ -52,6 +55,8 @@ class CoordinatorRegistry:
         self._holder = holder
         self._address = address
         self._is_leader = is_leader
+        # The monitor measures it.
+        self.clock_skew = _NO_SKEW
         # By holder: the document of each other coordinator, and for how many renewals it has stayed the same.
         self._others: dict[str, tuple[CoordinatorRecord, int]] = {}
 
@@ -92,6 +97,8 @@ class CoordinatorRegistry:
                 leads=record.leads
                 and (record.holder == self._holder or (missed < _MAX_MISSED_RENEWALS and not self._is_leader())),
                 answers=missed < _MAX_MISSED_RENEWALS,
+                clock_ahead_ms=record.clock_skew.offset_ms,
+                clock_error_ms=record.clock_skew.error_ms,
                 **record.certificate._asdict(),
             )
             for record, missed in records
@@ -101,7 +108,14 @@ class CoordinatorRegistry:
     def _build_record(self, registered_ms: int) -> CoordinatorRecord:
         certificate = read_certificate_expiry()
         return CoordinatorRecord(
-            self._holder, self._address, __version__, self._is_leader(), certificate, registered_ms, clock_ms()
+            self._holder,
+            self._address,
+            __version__,
+            self._is_leader(),
+            certificate,
+            registered_ms,
+            clock_ms(),
+            self.clock_skew,
         )
 
     def _count_missed_renewals(self, record: CoordinatorRecord) -> int:

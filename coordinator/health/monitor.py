@@ -16,7 +16,14 @@ from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.report import build_report
 from coordinator.health.rules import find_conditions
-from coordinator.health.state import HealthState, RepositorySpace, await_result_or_error, fetch_node_state
+from coordinator.health.state import (
+    OBSERVER,
+    HealthState,
+    RepositorySpace,
+    await_result_or_error,
+    compute_clock_skews,
+    fetch_node_state,
+)
 from coordinator.schedule.policies import BackupPolicy
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.state.leadership import Leadership
@@ -164,6 +171,9 @@ class HealthMonitor(ConditionsServicer):
         read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
         if read_error is not None:
             self._next_full_refresh_s = -math.inf
+        if "repositories" in facts:
+            _keep_unread_kits(facts["repositories"], self.state.repositories)
+        self._registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
         error = node_state.cluster_error
         return replace(
             self.state,
@@ -171,6 +181,7 @@ class HealthMonitor(ConditionsServicer):
             now_ms=began_ms,
             nodes=node_state.nodes if error is None else [(member, error) for member, _ in self.state.nodes],
             cluster_error=error,
+            awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
             diverged_nodes=self._get_diverged_nodes(),
             coordinators=self._registry.list_coordinators(),
@@ -199,3 +210,12 @@ class HealthMonitor(ConditionsServicer):
         self.refreshed.set()
         for callback in self.on_refreshed:
             callback()
+
+
+def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:
+    """Give each repository that cannot be read its previous receipts. Otherwise an outdated kit would look current."""
+    readable_statuses = {status.name: status for status in previous_statuses if status.HasField("kits")}
+    for status in statuses:
+        if not status.HasField("kits") and (previous := readable_statuses.get(status.name)) is not None:
+            status.kits.CopyFrom(previous.kits)
+            status.actual.CopyFrom(previous.actual)

@@ -1,14 +1,13 @@
-"""The rules that turn the state of a cluster into conditions. Pure: `find_conditions` is the only entry."""
+"""The rules that turn the state of a cluster into conditions. Pure: `find_conditions` is the entry."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from statistics import median
 
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
-from coordinator.health.state import ClockOffset, HealthState, get_cluster_levels
+from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from coordinator.schedule.timetable import Schedule
 from quiesce.errors import (
@@ -25,7 +24,7 @@ from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.recovery_kit import format_write_command
-from quiesce_core.server.expiry import EXPIRY_WARNING_MS
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING
 _HOUR_MS = 3_600_000
@@ -66,7 +65,10 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         yield _build_wrong_cluster_condition(error)
     elif error is not None:
         observer = f"coordinator {state.observer}" if state.observer else "this command"
-        if not isinstance(error, NotAuthenticated):
+        if state.awaits_restore:
+            summary = "The nodes have no data, and wait for a restore."
+            remedy = "Restore a snapshot with `quiesce restore latest`: docs/guide/disaster.md"
+        elif not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."
         elif state.observer:
@@ -140,15 +142,17 @@ def _check_serving(status: NodeStatus) -> Iterator[Condition]:
 
 
 def _check_clocks(state: HealthState) -> Iterator[Condition]:
-    """Compare each clock with the median. The observer takes part, because two clocks have no majority."""
-    clocks = {(str(node), f"node {node}"): clock for node, clock in state.clocks.items()}
-    clocks[state.observer, f"coordinator {state.observer}" if state.observer else "this machine"] = ClockOffset(0, 0)
-    median_offset_ms = median(clock.offset_ms for clock in clocks.values())
-    # A slow answer makes the median uncertain, too.
-    median_error_ms = median(clock.error_ms for clock in clocks.values())
-    for (subject, name), clock in clocks.items():
-        ahead_ms = clock.offset_ms - median_offset_ms
-        min_skew_ms = abs(ahead_ms) - clock.error_ms - median_error_ms
+    node_skews = compute_clock_skews(state.clocks)
+    observer = f"coordinator {state.observer}" if state.observer else "this machine"
+    skews = [(state.observer, observer, node_skews.pop(OBSERVER))]
+    skews += [(str(node), f"node {node}", skew) for node, skew in node_skews.items()]
+    skews += [
+        (other.address, f"coordinator {other.address}", ClockOffset(other.clock_ahead_ms, other.clock_error_ms))
+        for other in state.coordinators
+        if other.answers and other.address != state.observer
+    ]
+    for subject, name, (ahead_ms, error_ms) in skews:
+        min_skew_ms = abs(ahead_ms) - error_ms
         if min_skew_ms > _CLOCK_SKEW_WARNING_MS:
             skew = f"{format_duration(abs(ahead_ms) / 1000)} {'ahead' if ahead_ms > 0 else 'behind'}"
             yield Condition(
@@ -206,11 +210,25 @@ def _describe_space_holder(holder: SpaceHolder) -> str:
     return "the checkpoint of a state transfer"
 
 
-def _check_certificates(state: HealthState) -> Iterator[Condition]:
-    def describe_expiry(expires_ms: int) -> tuple[Severity, str]:
-        has_expired = expires_ms <= state.now_ms
-        return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
+def _describe_expiry(expires_ms: int, now_ms: int) -> tuple[Severity, str]:
+    has_expired = expires_ms <= now_ms
+    return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
 
+
+def check_web_certificate(expiry: CertificateExpiry, now_ms: int) -> Iterator[Condition]:
+    """Yield the condition of the certificate of `quiesce web`. No coordinator knows that server, so it asks itself."""
+    if 0 < expiry.chain_expires_ms < now_ms + EXPIRY_WARNING_MS:
+        severity, text = _describe_expiry(expiry.chain_expires_ms, now_ms)
+        kind, link = Kind.CERTIFICATE_EXPIRES, "certificate"
+        if expiry.authority_ends_first:
+            kind, link = Kind.AUTHORITY_EXPIRES, "certificate authority"
+        yield Condition(
+            kind, "web", severity, f"The {link} of the web server {text}.",
+            "Replace the files of its options --certificate and --key. Then restart the web server.",
+        )  # fmt: skip
+
+
+def _check_certificates(state: HealthState) -> Iterator[Condition]:
     daemons: list[tuple[str, str, NodeStatus | CoordinatorStatus]] = [
         *((str(node), "node", status) for node, status in state.statuses.items()),
         *((status.address, "coordinator", status) for status in state.coordinators),
@@ -222,7 +240,7 @@ def _check_certificates(state: HealthState) -> Iterator[Condition]:
             expiring_authorities[f"{role} {subject}"] = status.authority_expires_ms
         # A new certificate does not help if its authority ends first.
         if 0 < status.certificate_expires_ms < min(warning_ms, status.authority_expires_ms or warning_ms):
-            severity, expiry = describe_expiry(status.certificate_expires_ms)
+            severity, expiry = _describe_expiry(status.certificate_expires_ms, state.now_ms)
             name = status.certificate_name or f"{role}-{subject}"
             yield Condition(
                 Kind.CERTIFICATE_EXPIRES, subject, severity, f"The certificate of {role} {subject} {expiry}.",
@@ -231,7 +249,7 @@ def _check_certificates(state: HealthState) -> Iterator[Condition]:
                 shlex.join(["quiesce", "certs", "issue", name]),
             )  # fmt: skip
     if expiring_authorities:
-        severity, expiry = describe_expiry(min(expiring_authorities.values()))
+        severity, expiry = _describe_expiry(min(expiring_authorities.values()), state.now_ms)
         yield Condition(
             Kind.AUTHORITY_EXPIRES, "", severity, f"The certificate authority {expiry}.",
             "Create a new authority in the directory that contains certs/. Copy ca.crt to all daemons and clients. "

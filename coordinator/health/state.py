@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median
 from typing import NamedTuple, TypeVar
 
 from coordinator.schedule.policies import BackupPolicy
@@ -13,16 +14,18 @@ from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, WrongCluste
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import CoordinatorStatus
-from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
 Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
+# Stands for the observer among node ids.
+OBSERVER = 0
 _STATUS_TIMEOUT_S = 3.0
 
 
 class ClockOffset(NamedTuple):
-    """How far the clock of a node is ahead of this machine's, and by how much this value may be wrong."""
+    """How far a clock is ahead of another one, and by how much this value may be wrong."""
 
     offset_ms: float
     error_ms: float
@@ -47,7 +50,9 @@ class HealthState:
     nodes: NodeStatuses = ()
     # Why no node of the cluster answers.
     cluster_error: QuiesceError | None = None
-    # By node id.
+    # Instead, a node answers that it waits for a restore.
+    awaits_restore: bool = False
+    # By node id, compared with the clock of the observer.
     clocks: Mapping[int, ClockOffset] = field(default_factory=dict)
     # As backups have found them. Below level 3, the nodes do not know this.
     diverged_nodes: Collection[int] = ()
@@ -112,7 +117,7 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         if answer.cluster_id:
             detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
         else:
-            detail = f"{address} waits for a restore, or for the other initial members"
+            detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
         return NoAnswer(addresses=address, seconds=_STATUS_TIMEOUT_S, detail=detail)
 
     await asyncio.gather(*map(ask_node, dict.fromkeys(addresses)))
@@ -122,6 +127,7 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         return HealthState(
             now_ms=clock_ms(),
             cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
+            awaits_restore=any(map(_awaits_restore, answers.values())),
         )
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
@@ -130,6 +136,25 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
     )
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
     return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks)
+
+
+def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:
+    return isinstance(answer, NodeStatus) and answer.serving == SERVING_STATE_AWAITING_RESTORE
+
+
+def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOffset]:
+    """Compare the clock of each node, and that of `OBSERVER`, with their median.
+
+    The observer takes part, because two clocks have no majority.
+    """
+    clocks = {**clocks, OBSERVER: ClockOffset(0, 0)}
+    median_offset_ms = median(clock.offset_ms for clock in clocks.values())
+    # A slow answer makes the median uncertain, too.
+    median_error_ms = median(clock.error_ms for clock in clocks.values())
+    return {
+        node: ClockOffset(clock.offset_ms - median_offset_ms, clock.error_ms + median_error_ms)
+        for node, clock in clocks.items()
+    }
 
 
 async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout_s: float) -> Result | QuiesceError:

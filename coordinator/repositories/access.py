@@ -62,10 +62,12 @@ log = structlog.get_logger()
 MAX_THREADS = 16
 _RETRY_MS = 1_000
 _STALL_POLL_S = 1.0
-# An answer that is only a warning is not worth a longer wait. Commands wait five seconds for the whole call.
-_LOCK_DAYS_TIMEOUT_S = 2.0
-# The health monitor waits six seconds for the status of all repositories.
-_STATUS_TIMEOUT_S = 3.0
+# A repository that takes longer to open counts as stalled. The first step of a backup has the same limit.
+_PROBE_TIMEOUT_S = 15.0
+# After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
+_PROBE_WAIT_S = 3.0
+# An answer that is only a warning is not worth a longer wait. Clients wait ten seconds for the whole call.
+_LOCK_DAYS_TIMEOUT_S = 6.0
 _MEASURE_TIMEOUT_S = 10.0
 
 
@@ -176,6 +178,13 @@ class SnapshotOrigin(NamedTuple):
     history: Mapping[str, object] = {}
 
 
+class _Inspection(NamedTuple):
+    """The protection of a repository, and whether its recovery kits are current."""
+
+    protection: Protection
+    kits: snapshot_pb2.KitReceipts
+
+
 class Repositories:
     """The snapshots in repositories.
 
@@ -197,6 +206,9 @@ class Repositories:
         self._load_policies = load_policies
         # Monitors ask all the time. If a repository hangs, their calls must not take its other threads.
         self._status_threads = RepositoryThreads(self.known_repositories)
+        self._running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
+        # By location: the result of the probe that has ended last.
+        self._probe_results: dict[str, _Inspection | QuiesceError] = {}
         # Called after an administrator has accepted a repository.
         self.on_accepted: Callable[[], None] = lambda: None
         # Returns the certificate authorities that the cluster trusts, for the manifests.
@@ -238,12 +250,7 @@ class Repositories:
         status.address_with_profile = self.known_repositories.add_profile(location)
         try:
             try:
-                # Reads may work while writes hang.
-                self._status_threads.check_not_stalled(location)
-                async with asyncio.timeout(_STATUS_TIMEOUT_S):
-                    actual, kits = await self._status_threads.run(location, lambda: self._inspect_repository(location))
-            except (TimeoutError, RepositoryBusy):
-                raise RepositoryStalled(repository=location, seconds=f"{_STATUS_TIMEOUT_S:g}") from None
+                actual, kits = await self._probe_repository(location)
             except RepositoryMissing:
                 if expected.id:
                     raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
@@ -270,11 +277,42 @@ class Repositories:
             async with asyncio.timeout(_MEASURE_TIMEOUT_S):
                 status.stored_bytes = await self._threads.run_with_repository(status.address, measure_stored_bytes)
 
-    def _inspect_repository(self, location: str) -> tuple[Protection, snapshot_pb2.KitReceipts]:
-        """Return the protection of a repository, and whether its recovery kits are current."""
+    async def _probe_repository(self, location: str) -> _Inspection:
+        """Inspect a repository. If that is slow, it continues, and the previous result counts meanwhile.
+
+        So a distant repository or a busy machine causes no alarm, and a repository that hangs delays no answer.
+
+        Raises:
+            RepositoryStalled, and the errors of opening a repository.
+        """
+
+        async def run_probe() -> _Inspection | QuiesceError:
+            result: _Inspection | QuiesceError
+            try:
+                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                    result = await self._status_threads.run(location, lambda: self._inspect_repository(location))
+            except (TimeoutError, RepositoryBusy):
+                result = RepositoryStalled(repository=location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+            except QuiesceError as error:
+                result = error
+            self._probe_results[location] = result
+            return result
+
+        # Reads may work while writes hang.
+        self._status_threads.check_not_stalled(location)
+        probe = asyncio.create_task(run_probe())
+        self._running_probes.add(probe)
+        probe.add_done_callback(self._running_probes.discard)
+        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if location in self._probe_results else None)
+        result = probe.result() if probe.done() else self._probe_results[location]
+        if isinstance(result, QuiesceError):
+            raise result
+        return result
+
+    def _inspect_repository(self, location: str) -> _Inspection:
         repository, certificate = self._open_repository(location, ANY_PROTECTION), get_process_certificate()
         trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
-        return repository.protection, check_receipts(repository, location, trusted_certificates)
+        return _Inspection(repository.protection, check_receipts(repository, location, trusted_certificates))
 
     async def accept_repository(self, location: str, actual: Protection) -> None:
         """Make the cluster remember the repository that is at an address now.
@@ -402,14 +440,15 @@ class Repositories:
         return await self._threads.run_with_repository(location, lambda repository: repository.protection.to_message())
 
     async def read_lock_days(self, location: str) -> int:
-        """Return for how many days a repository locks its snapshots. 0: for none, or it cannot be read now."""
+        """Return for how many days a repository locks its snapshots; 0: for none.
+
+        If the repository does not answer, this is the value that the cluster remembers.
+        """
         try:
             async with asyncio.timeout(_LOCK_DAYS_TIMEOUT_S):
-                return await self._threads.run_with_repository(
-                    location, lambda repository: repository.locking.days if repository.locking else 0
-                )
+                return (await self._probe_repository(location)).protection.lock_days
         except (QuiesceError, TimeoutError):
-            return 0
+            return self.known_repositories.get_expected_protection(location).lock_days
 
     async def put_drill_record(self, location: str, record: DrillRecord) -> None:
         """Store the record of a drill beside its snapshot.

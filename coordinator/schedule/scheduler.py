@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
@@ -188,6 +190,8 @@ class Scheduler:
         self._locate = locate
         self._wake_event = asyncio.Event()
         self._cancel_tasks: set[asyncio.Task[None]] = set()
+        # By policy: the monotonic time at which this coordinator last started its backup.
+        self._started_s: dict[str, float] = {}
         jobs.on_ended.append(self.wake)
         drills.on_ended.append(self.wake)
         # Called with the name of a policy and the id of its new snapshot. After a failure, the call is repeated.
@@ -213,7 +217,10 @@ class Scheduler:
             QuiesceError: the cluster does not answer.
         """
         wait_s = MAX_PAUSE_S
-        for entry in await self._policies.list_policies():
+        entries = await self._policies.list_policies()
+        # Only one backup runs at a time, so policies take turns. Otherwise a policy whose repository hangs, or whose
+        # backups are slow, could be due again at the end of each of its runs, and the others would never start.
+        for entry in sorted(entries, key=lambda entry: self._started_s.get(entry.value.spec.name, -math.inf)):
             # Drills of an earlier coordinator must be ended first.
             for kind in RunKind if self._drills.ready.is_set() else (RunKind.BACKUP,):
                 try:
@@ -422,6 +429,7 @@ class Scheduler:
         await self._jobs.start_backup(
             request, location, job_id=runs.run_id, policy=spec.name, manual_run=runs.table.manual
         )
+        self._started_s[spec.name] = time.monotonic()
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         location, drill_id = (

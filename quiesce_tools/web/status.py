@@ -22,13 +22,16 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 
 from coordinator.health.report import fetch_health
+from coordinator.health.rules import check_web_certificate
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
+from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import Member, NodeStatus
+from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
@@ -92,9 +95,16 @@ class PageFiles:
 
 
 class StatusPage:
-    """The JSON that the page reads. The arguments are addresses. `coordinator` is empty if it is unknown."""
+    """The JSON that the page reads.
 
-    def __init__(self, cluster: str, coordinator: str) -> None:
+    Args:
+        cluster: the addresses of the nodes.
+        coordinator: the addresses of the coordinators. Empty: unknown.
+        expiry: when the certificate of this server expires.
+    """
+
+    def __init__(self, cluster: str, coordinator: str, expiry: CertificateExpiry) -> None:
+        self._expiry = expiry
         self._cluster = cluster
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
@@ -134,6 +144,9 @@ class StatusPage:
     async def _read_health(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
         report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        report.conditions.extend(
+            condition.to_message() for condition in check_web_certificate(self._expiry, clock_ms())
+        )
         return health_to_json(report)
 
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:

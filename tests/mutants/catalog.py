@@ -198,6 +198,13 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         changes={"self._threads[location]": 'self._threads[""]'},
     ),
     Mutant(
+        "one-policy-starves-the-others",
+        breaks="a policy whose repository hangs runs again and again, and the others never start",
+        kill="pytest tests/unit/coordinator/schedule/test_policies.py -k take_turns",
+        where="coordinator.schedule.scheduler:Scheduler._start_backup",
+        changes={"time.monotonic()": "-math.inf"},
+    ),
+    Mutant(
         "any-node-accepts-a-call",
         breaks="after two nodes have exchanged addresses, messages reach the wrong one for ever",
         kill="pytest tests/unit/nodes/raft/test_peers.py -k another_node_answers",
@@ -1505,7 +1512,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="healthy clocks are reported as wrong if the network is slow",
         kill="pytest tests/unit/coordinator/health/test_rules.py -k slow_response_is",
         where="coordinator.health.rules:_check_clocks",
-        changes={"abs(ahead_ms) - clock.error_ms": "abs(ahead_ms)"},
+        changes={"abs(ahead_ms) - error_ms": "abs(ahead_ms)"},
     ),
     Mutant(
         "a-support-bundle-has-what-the-logs-have",

@@ -276,6 +276,20 @@ def advance_clock(site: Production) -> Case:
     flag.unlink()
 
 
+@provokes(ConditionKind.CLOCK_SKEW, "{subnet}.2:7100")
+def advance_clock_of_standby(site: Production) -> Case:
+    host = get_host(site, 2)
+    flag, startup_file = host.root / "clock-is-ahead", host.root / "coordinator-startup/sitecustomize.py"
+    flag.touch()
+    host.daemons["coordinator"].stop()
+    site.wait_for_coordinator()
+    add_startup_code(host, "coordinator", startup_file.read_text() + _FAST_CLOCK.format(flag=str(flag)))
+    site.start(host.daemons["coordinator"])
+    condition = yield
+    assert condition.remedy.startswith("Synchronize the clocks")
+    flag.unlink()
+
+
 @provokes(ConditionKind.UPGRADE_UNFINISHED)
 def hold_level(site: Production) -> Case:
     site.run("nodes", "level", "--hold")
@@ -643,4 +657,12 @@ def delete_manifest(site: Production) -> Case:
 def rotate_keys(site: Production) -> Case:
     key_file = str(get_host(site, 1).config / "repository.key")
     site.run("repository", "keys", "rotate", site.offsite, str(site.kit), "--yes", QUIESCE_KEY_FILE=key_file)
-    run_command(site, (yield))
+    condition = yield
+    # The condition stays while the repository cannot be read.
+    site.offsite_s3.send_signal(signal.SIGSTOP)
+    try:
+        until(lambda: "Repository offsite does not answer" in site.try_run("status").output, 60, "it hangs")
+        assert condition.summary in site.try_run("status").output
+    finally:
+        site.offsite_s3.send_signal(signal.SIGCONT)
+    run_command(site, condition)

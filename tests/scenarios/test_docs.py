@@ -29,6 +29,7 @@ SERVES_WITHIN_S = 120
 _LOOKS = re.compile(
     r"quiesce (--context \S+ )?(databases|drills|jobs|nodes|policies|snapshots)"
     r"( (list|next|show|why)\b[^;|]*| -[^;|]*)?"
+    r"|quiesce (status|doctor)( \| grep \w+)?"
 )
 _STAY = ("quiesce up", "quiesce node ", "quiesce coordinator ", "quiesce web")
 

@@ -126,6 +126,22 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
     await until(lambda: not detector.is_stalled(location))
 
 
+async def test_slow_repository_keeps_its_status_until_the_probe_times_out(
+    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location, repositories = new_repository(tmp_path), Repositories(new_threads())
+    monkeypatch.setattr(access, "_PROBE_WAIT_S", 0.0)
+    status = await repositories.get_status("default", location)
+    assert status.actual.id
+    mount.hang(location)
+    assert await repositories.get_status("default", location) == status
+    monkeypatch.setattr(access, "_PROBE_TIMEOUT_S", TIMEOUT_S)
+    while (await repositories.get_status("default", location)).error_reason != RepositoryStalled.reason():  # noqa: ASYNC110
+        await asyncio.sleep(TIMEOUT_S)
+    mount.repair()
+    await asyncio.gather(*repositories._running_probes)
+
+
 async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
     coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
     coordinator.snapshot("s0", START)

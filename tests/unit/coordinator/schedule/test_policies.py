@@ -303,6 +303,20 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     assert sum("waits" in event.text for event in (await client.get("hourly")).events) == 1
 
 
+async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster) -> None:
+    coordinator, client = running
+    cluster.worker_may_end.clear()
+    for name in ("a", "b"):
+        await client.create(make_policy_spec(name))
+    await client.run("a")
+    await until(lambda: cluster.drained)
+    for name in ("a", "b"):
+        await client.run(name)
+    cluster.worker_may_end.set()
+    await wait_for_jobs(coordinator, 3)
+    assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["a", "b", "a"]
+
+
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])
 async def test_next_coordinator_continues_run(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, died: str
