@@ -172,7 +172,8 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 page: Any = await self._call_with_failover(select_method, request, operation)
             except DeadlineExceeded as error:
                 # A list changes nothing, so its outcome is not in doubt: the caller can simply try again.
-                detail, addresses = "the coordinator did not finish the request", ", ".join(self._addresses)
+                detail = "the coordinator did not finish the request. `quiesce status` shows what is wrong"
+                addresses = ", ".join(self._addresses)
                 raise Unavailable(addresses=addresses, seconds=error.fields.get("seconds"), detail=detail) from None
             pages.append(page)
             if not page.next_page_token:

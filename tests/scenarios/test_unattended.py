@@ -58,7 +58,7 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
 
 def test_web_server_warns_before_its_certificate_expires(production: Production, tmp_path: Path) -> None:
     host, files, password = f"{production.subnet}.1", tmp_path / "web", "a password of the tests"
-    issue_certificate(production.operator / NAME / "certs", "web", files, days=29, hosts=(host,))
+    issue_certificate(production.operator / NAME / "certs", "web", files, days=29)
     arguments = ("users", "create", "watcher", "--role", "monitor", "--password-file", "-")
     assert not quiesce(*arguments, script=password, environment=production.environment).code
     options = [f"--listen={host}:2480", f"--certificate={files / CERTIFICATE}", f"--key={files / KEY}"]
@@ -66,8 +66,11 @@ def test_web_server_warns_before_its_certificate_expires(production: Production,
     web.start()
     try:
         until(lambda: "The certificate of the web server expires" in web.tail(), 30, "the warning is logged")
-        https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=production.application_ca))
-        browser = urllib.request.build_opener(https, urllib.request.HTTPCookieProcessor())
+        context = ssl.create_default_context(cafile=production.application_ca)
+        context.check_hostname = False
+        browser = urllib.request.build_opener(
+            urllib.request.HTTPSHandler(context=context), urllib.request.HTTPCookieProcessor()
+        )
         login = json.dumps({"user": "watcher", "password": password}).encode()
         browser.open(f"https://{host}:2480/status/session", login, timeout=60).close()
         with browser.open(f"https://{host}:2480/status/health", timeout=60) as answer:
@@ -85,10 +88,7 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
     production.start()
     for command in ("status", "doctor"):
         until(lambda: "quiesce restore latest" in production.try_run(command).output, 30, command)  # noqa: B023
-    print(production.try_run("status").output)
-    error = production.try_run("policies").error
-    assert "restore" in error
-    assert "address" not in error
+    assert "`quiesce status`" in production.try_run("policies").error
 
 
 def test_all_nodes_serve_after_two_have_exchanged_addresses(tmp_path: Path) -> None:

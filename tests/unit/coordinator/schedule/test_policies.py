@@ -310,6 +310,8 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
         await client.create(make_policy_spec(name))
     await client.run("a")
     await until(lambda: cluster.drained)
+    # The id of a run contains its time.
+    coordinator.at(START + MINUTE)
     for name in ("a", "b"):
         await client.run(name)
     cluster.worker_may_end.set()
