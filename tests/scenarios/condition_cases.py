@@ -174,7 +174,7 @@ def start_coordinators_with_another_cluster(site: Production) -> Case:
     # Without `repository`, empty nodes form a new cluster.
     empty_nodes = []
     for host in site.hosts.values():
-        config = host.root / "empty.toml"
+        config = host.config / "empty.toml"
         settings = re.sub(r"(?m)^(repository|data) = .*\n", "", (host.config / "node.toml").read_text())
         config.write_text(f'data = "{host.root}/empty"\n{settings}')
         arguments = ["node", "--config", str(config)]
