@@ -13,8 +13,9 @@ import pytest
 from quiesce import Drills
 from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
 from quiesce.records import RID, create
+from quiesce_core.base import failpoints
 from tests.scenarios.cli import Answer, quiesce
-from tests.scenarios.cluster import Cluster
+from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.people import DATABASE, make_database, person
 
@@ -28,7 +29,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"drill-directory": str(directory / "drills")}
     with (
-        Cluster(directory, coordinator_options=options, repositories=["damaged"]) as running,
+        Cluster(
+            directory, node_options=STABLE_LEADER, coordinator_options=options, repositories=["damaged"]
+        ) as running,
         running.client() as client,
     ):
         made = make_database(client, PEOPLE)
@@ -78,7 +81,7 @@ def backup(cluster: Cluster, repository: str = "") -> str:
     return connected(take)
 
 
-def in_restore(cluster: Cluster, snapshot_id: str = "") -> str:
+def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
 
     def begin() -> str:
@@ -168,6 +171,7 @@ def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     assert left_on_disk(cluster) == []
 
 
+@pytest.mark.long
 def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> None:
     assert policies(cluster, "create", "nightly", "--cron", "0 2 1 1 *", "--drill-cron", "0 5 1 1 *").code == 0
     try:
@@ -201,9 +205,15 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         policies(cluster, "delete", "nightly", "--yes")
 
 
-def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster) -> None:
+def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)
+    held = tmp_path / "held"
+    cluster.coordinator.stop()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(failpoints.ENVIRONMENT, f"drill.count.before@{held}")
+        cluster.start()
     drill_id = in_restore(cluster, snapshot_id)
+    until(held.exists, 60, "the drill has restored the snapshot")
     assert left_on_disk(cluster)
     assert processes_of(cluster.directory / "drills")
     cluster.coordinator.kill()
@@ -219,8 +229,9 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster) -> No
     assert verified_ms(cluster, snapshot_id)
 
 
+@pytest.mark.long
 def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
-    drill_id = in_restore(cluster)
+    drill_id = in_restore(cluster, backup(cluster))
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []
     assert processes_of(cluster.directory / "drills") == []

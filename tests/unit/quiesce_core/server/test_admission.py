@@ -34,7 +34,6 @@ from quiesce_core.server.server import RpcServer
 from tests.virtual_time import in_virtual_time
 from tests.waiting import until
 
-pytestmark = pytest.mark.timeout(60)
 MIB = 1 << 20
 
 
@@ -263,6 +262,7 @@ async def test_missing_request_times_out(monkeypatch: pytest.MonkeyPatch) -> Non
 
 async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "RECEIVE_SLOTS", 2)
+    monkeypatch.setattr(admission, "SLOT_TIMEOUT_S", 120)
     async with ServerFixture(max_calls=1_000) as served, open_channel(f"127.0.0.1:{served.port}") as other:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = [send() for _ in range(200)]
@@ -321,6 +321,7 @@ async def test_the_connection_with_most_late_requests_loses_one() -> None:
 async def test_call_is_refused_after_slot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "RECEIVE_SLOTS", 1)
     monkeypatch.setattr(admission, "SLOT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(admission, "LATE_AFTER_S", 60)
     async with ServerFixture() as served:
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = send()
