@@ -235,7 +235,7 @@ def change_record_in_store(site: Production) -> Case:
         write_to_store(engine, RECORDS, {key: (engine.get(RECORDS, key) or b"").replace(b"erson ", b"ersom ")})
 
     edit_stores(site, [host], change_record)
-    until(lambda: "diverged" in site.run("nodes") or not site.try_run("backup", "--full", "--node", "3"), 60, "noticed")
+    assert site.try_run("backup", "--full", "--node", "3").code
     condition = yield
     assert condition.remedy.startswith("Replace it")
     address = f"{host.address}:7111"
@@ -347,12 +347,15 @@ def drop_database_under_view(site: Production) -> Case:
 
 @provokes(ConditionKind.DUPLICATE_KEY, "names/User.name")
 def rebuild_index_with_duplicates(site: Production) -> Case:
-    """Leave the stores as an upgrade does after the old version has given two equal names different keys."""
+    """Leave the stores as an upgrade does after the old version has given two equal names different keys.
+
+    The rebuild looks only at names with a letter whose case Unicode 16 has changed.
+    """
     with site.connect_application() as client:
         database_id = client.create_database("names").id
         for statement in (
             "CREATE CLASS User", "CREATE PROPERTY User.name STRING", "ALTER PROPERTY User.name COLLATE ci",
-            "CREATE INDEX User.name UNIQUE", "INSERT INTO User SET name = 'Émile'",
+            "CREATE INDEX User.name UNIQUE", "INSERT INTO User SET name = 'ɤMILE'",
         ):  # fmt: skip
             client.command("names", statement)
         [index] = client.database("names").indexes
@@ -366,7 +369,7 @@ def rebuild_index_with_duplicates(site: Production) -> Case:
 
     edit_stores(site, site.hosts.values(), delete_entry)
     with site.connect_application() as client:
-        client.command("names", "INSERT INTO User SET name = 'émile'")
+        client.command("names", "INSERT INTO User SET name = 'ɤmile'")
     edit_stores(
         site, site.hosts.values(), lambda engine: write_to_store(engine, META, {keys.REBUILD_PREFIX + prefix: progress})
     )
