@@ -515,6 +515,10 @@ class Consensus:
         """Return the other voters that have reported a full disk."""
         return {node for node, state in self._peers.disk_states.items() if state.disk_full} & self._peers.voters
 
+    def get_peers_without_reserve(self) -> Collection[int]:
+        """Return the other voters that have reported that their reserve is used up."""
+        return {node for node, state in self._peers.disk_states.items() if state.reserve_exhausted} & self._peers.voters
+
     def get_leader_disk_state(self) -> DiskState:
         """Return what the leader has reported about its disk. The default if there is none, or if this node leads."""
         return self._peers.disk_states.get(self._node.status.leader if self._started else 0, DiskState())

@@ -50,6 +50,7 @@ class DiskState(NamedTuple):
     disk_full: bool = False
     refuses_writes: bool = False
     dropped_databases: int = 0
+    reserve_exhausted: bool = False
 
 
 class Peers:
@@ -342,7 +343,9 @@ class PeerService:
                 batch = await call.read_request(RaftBatch)
                 # The sender may have been removed since its last message.
                 self._check_caller(caller)
-                disk_state = DiskState(batch.disk_full, batch.refuses_writes, batch.dropped_databases)
+                disk_state = DiskState(
+                    batch.disk_full, batch.refuses_writes, batch.dropped_databases, batch.reserve_exhausted
+                )
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 messages = list(batch.messages)
                 size = sum(map(len, messages))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 import structlog
@@ -56,6 +56,8 @@ class FreeSpaceMonitor:
         self._count_dropped_databases = count_dropped_databases
         # The voters whose full disks keep a majority from storing writes, as text. Empty: there are none.
         self._full_majority = ""
+        # Likewise, for the commands that may use the reserve.
+        self._exhausted_majority = ""
 
     async def run(self) -> None:
         """Check the disk regularly. Runs until cancelled."""
@@ -78,9 +80,9 @@ class FreeSpaceMonitor:
         if not watermark.accepts_write(size_bytes, may_use_reserve=may_use_reserve):
             self._consensus.check_can_propose()
             raise self._build_disk_full_error(str(self._path), watermark.free)
-        if self._full_majority and not may_use_reserve:
+        if full_disks := self._exhausted_majority if may_use_reserve else self._full_majority:
             self._consensus.check_can_propose()
-            raise self._build_disk_full_error(self._full_majority, None)
+            raise self._build_disk_full_error(full_disks, None)
         watermark.pending_bytes += size_bytes
         try:
             yield
@@ -91,9 +93,11 @@ class FreeSpaceMonitor:
     def exchange_disk_state(self) -> None:
         """Report the state of this disk to the other nodes, and apply what they have reported."""
         watermark, dropped_databases = self._watermark, self._count_dropped_databases()
-        self._full_majority = self._describe_full_majority()
+        self._full_majority = self._describe_full_majority(self._consensus.get_peers_with_full_disk())
+        self._exhausted_majority = self._describe_full_majority(self._consensus.get_peers_without_reserve())
         refuses_writes = watermark.full or bool(self._full_majority)
-        self._consensus.report_disk_state(DiskState(watermark.full, refuses_writes, dropped_databases))
+        is_exhausted = watermark.free < watermark.floor
+        self._consensus.report_disk_state(DiskState(watermark.full, refuses_writes, dropped_databases, is_exhausted))
         # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
         leader = self._consensus.get_leader_disk_state()
         watermark.may_use_reserve = leader.refuses_writes or leader.dropped_databases > dropped_databases
@@ -120,13 +124,13 @@ class FreeSpaceMonitor:
                 await self._stop_serving_if_behind()
             await asyncio.sleep(_SLOW_INTERVAL_S)
 
-    def _describe_full_majority(self) -> str:
+    def _describe_full_majority(self, full_peers: Collection[int]) -> str:
         """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".
 
         If the answering voters are no majority even with free space, the disks are not the reason: then this node loses
         leadership within an election timeout.
         """
-        if not (full_peers := self._consensus.get_peers_with_full_disk()):
+        if not full_peers:
             return ""
         voters = self._serving_control.get_voter_progress()
         reachable = {node for node, voter in voters.items() if voter.active}

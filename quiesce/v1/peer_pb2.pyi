@@ -129,6 +129,7 @@ class RaftBatch(_message.Message):
     DISK_FULL_FIELD_NUMBER: _builtins.int
     REFUSES_WRITES_FIELD_NUMBER: _builtins.int
     DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
+    RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
@@ -137,6 +138,8 @@ class RaftBatch(_message.Message):
     """The sender refuses the writes of clients, because disks are full. If it leads, its followers may use their reserve."""
     dropped_databases: _builtins.int
     """How many databases were ever dropped in the sender's state. A follower with fewer may use its reserve to catch up."""
+    reserve_exhausted: _builtins.bool
+    """The sender has used up its reserve, so it has no space even for sessions and backups."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -149,10 +152,11 @@ class RaftBatch(_message.Message):
         disk_full: _builtins.bool = ...,
         refuses_writes: _builtins.bool = ...,
         dropped_databases: _builtins.int = ...,
+        reserve_exhausted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

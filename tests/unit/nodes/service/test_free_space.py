@@ -44,11 +44,15 @@ class FakeNode:
         self.members = [1, 2, 3]
         self.down: set[int] = set()
         self.leader_disk_state = DiskState()
+        self.exhausted: set[int] = set()
         self.drained_node_id: int | None = None
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
             raise NotLeader(node_id=1, leader_address="n:2")
+
+    def get_peers_without_reserve(self) -> set[int]:
+        return self.exhausted
 
     def get_peers_with_full_disk(self) -> set[int]:
         return self.full
@@ -207,6 +211,18 @@ def test_leader_refuses_writes_that_no_majority_can_store(
     # The refusal ends with its cause.
     node.full = set()
     assert find_refusal(watch) is None
+
+
+def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
+    node, _, watch = make_monitor(5000)
+    node.members, node.down, node.full = [1, 2, 3], {3}, {2}
+    watch.exchange_disk_state()
+    with watch.admit_command(10, may_use_reserve=True):
+        pass
+    node.exhausted = {2}
+    watch.exchange_disk_state()
+    with pytest.raises(DiskFull, match="node 2"), watch.admit_command(10, may_use_reserve=True):
+        pass
 
 
 @pytest.mark.parametrize("free", [900, 100])
