@@ -11,6 +11,7 @@ import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -144,6 +145,8 @@ _LATENCY_CODES = {OK, grpc.StatusCode.CANCELLED.name, grpc.StatusCode.DEADLINE_E
 # The upper bounds of the histogram. Each of them is a time series for each method and node.
 BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0)
 _clock = time.monotonic
+# Whether the latency of the running call counts. Its handler sets this after it has read the request.
+IS_CLIENT_CALL: ContextVar[bool] = ContextVar("is_client_call", default=True)
 
 
 def is_client_request(request: Any) -> bool:
@@ -185,7 +188,7 @@ class MethodCounts:
             finally:
                 now = _clock()
                 self.count_requests(code, now - started_s)
-                if latencies is not None and code in _LATENCY_CODES and is_client_request(request):
+                if latencies is not None and code in _LATENCY_CODES and IS_CLIENT_CALL.get():
                     latencies.record_latency(now - started_s, now)
 
         return measure_call
