@@ -446,6 +446,20 @@ class Proposer:
         """
         self._consensus.check_can_propose()
 
+    def check_level(self, command: peer_pb2.Command) -> None:
+        """Set the level of a command, and check that the cluster has it.
+
+        Raises:
+            LevelTooLow: a member may be unable to apply the command.
+            NotLeader, NoLeader, Overloaded: the level is too low here, but this node cannot propose anyway.
+        """
+        try:
+            set_and_check_level(command, self._level())
+        except LevelTooLow:
+            # Only the leader's level counts. A node that joins has the first level until it has received the state.
+            self._consensus.check_can_propose()
+            raise
+
     async def propose(self, *, timeout_s: float, **command: Any) -> peer_pb2.Outcome:
         """Propose one command, named as in `Command`, and return its outcome.
 
@@ -456,12 +470,7 @@ class Proposer:
             QuiesceError: the state machine refused the command for this reason.
         """
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
-        try:
-            set_and_check_level(proposed, self._level())
-        except LevelTooLow:
-            # Only the leader's level counts. A node that joins has the first level until it has received the state.
-            self._consensus.check_can_propose()
-            raise
+        self.check_level(proposed)
         may_use_reserve = not _BACKUP_COMMANDS.isdisjoint(command) or SYSTEM in (
             proposed.create_database.name,
             proposed.alter_schema.database,

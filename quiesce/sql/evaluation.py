@@ -2,17 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
-from quiesce.records import RID, Document
+from quiesce.records import RID, Document, Long
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.functions import FUNCTIONS, METHODS
+from quiesce.sql.conversion import (
+    ValueType,
+    convert,
+    get_type,
+    is_collection,
+    is_number,
+    list_items,
+    to_text,
+    unwrap_column,
+)
+from quiesce.sql.functions import get_builtin_function
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.link_cache import LinkCache
-from quiesce.sql.operators import COLLATED_OPERATORS, COMPARISONS, apply_arithmetic, negate_number
+from quiesce.sql.operators import (
+    COMPARISONS,
+    SINGLE_VALUE_OPERATORS,
+    apply_arithmetic,
+    compile_membership_test,
+    is_between,
+    negate_number,
+)
 from quiesce.sql.rows import ComputedRow, RecordRow, Row
 from quiesce.sql.syntax import (
     CONDITIONS,
@@ -40,19 +59,12 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.sql.values import (
-    INTEGER,
-    LONG,
-    compare_values,
-    get_number_type,
-    is_collection,
-    is_number,
-    list_items,
-    to_text,
-)
+from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
 Evaluator: TypeAlias = Callable[[Row], Any]
+# The smallest INTEGER and LONG. Without the sign, they need a wider type.
+_SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +74,8 @@ class EvaluationContext:
     links: LinkCache
     catalog: Catalog
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
+    # The time of the statement, in milliseconds since 1970.
+    now_ms: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
 
 
 def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
@@ -70,12 +84,14 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     Raises:
         StatementNotSupported: the expression uses an unknown function, method or variable. The error names it.
     """
+    count_value = context.links.count_value
     match expression:
         case Literal(value):
-            return lambda _: value
+            constant = localize_times(value, context.catalog.time_zone)
+            return lambda _: constant
         case ListLiteral(items):
             evaluators = [compile_expression(item, context) for item in items]
-            return lambda row: [evaluate(row) for evaluate in evaluators]
+            return lambda row: [count_value(evaluate(row)) for evaluate in evaluators]
         case MapLiteral(entries):
             return _compile_map(entries, context)
         case Field(name):
@@ -90,13 +106,16 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
         case MethodCall(base, name, arguments):
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case Arithmetic(operator, left, right):
-            evaluate_left, evaluate_right = compile_expression(left, context), compile_expression(right, context)
-            return lambda row: apply_arithmetic(operator, evaluate_left(row), evaluate_right(row))
+            compile_operand = compile_expression if operator == "||" else _compile_single_value
+            evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
+            return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
+        case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
+            return lambda _: _SMALLEST_INTEGERS[magnitude]
         case Negative(operand):
-            evaluate_operand = compile_expression(operand, context)
+            evaluate_operand = _compile_single_value(operand, context)
             return lambda row: negate_number(evaluate_operand(row))
         case Subquery(select):
-            rows = [_subquery_row_to_value(row) for row in context.subqueries[select]]
+            rows = rows_to_value(context.subqueries[select])
             return lambda _: rows
         case Star():
             raise StatementNotSupported(what="* as a value", instead="")
@@ -109,32 +128,48 @@ def compile_condition(condition: Expression | None, context: EvaluationContext) 
     if condition is None:
         return lambda _: True
     evaluate = compile_expression(condition, context)
-    return lambda row: evaluate(row) is True
+    if isinstance(condition, CONDITIONS):
+        return evaluate
+
+    def test_value(row: Row) -> bool:
+        value = evaluate(row)
+        # Otherwise `NOT name` would match every row.
+        if not isinstance(value, bool | None):
+            raise UnfitValue(detail=f"a condition must be true or false, not `{to_text(value)[:100]}`: compare it")
+        return value is True
+
+    return test_value
 
 
 # --- values
 
 
-def _subquery_row_to_value(row: Row) -> Any:
-    """Convert a row of a subquery to a value: a record id, the value of a single column, or a map of all columns."""
-    if isinstance(row, RecordRow):
-        return row.rid
-    values = dict(row.items())
-    return next(iter(values.values())) if len(values) == 1 else values
+def rows_to_value(rows: Iterable[Row]) -> list[Any]:
+    """Return the rows of a query as a value: the id of each record, and a document for each row of columns."""
+    return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
+
+
+def _compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+    """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
+    if not isinstance(expression, Subquery):
+        return compile_expression(expression, context)
+    values = [unwrap_column(item) for item in rows_to_value(context.subqueries[expression.select])]
+    value = values if len(values) > 1 else next(iter(values), None)
+    return lambda _: value
 
 
 def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
-    evaluators = [
-        (key, compile_expression(value, context)) for key, value in entries if key not in ("@type", "@version", "@rid")
-    ]
-    names = {key for key, _ in entries}
-    map_type = Document if names & {"@type", "@class"} else dict
-    return lambda row: map_type((key, evaluate(row)) for key, evaluate in evaluators)
+    map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
+    ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
+    evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
+    return lambda row: map_type((key, context.links.count_value(evaluate(row))) for key, evaluate in evaluators)
 
 
 def _compile_field(name: str) -> Evaluator:
     if name[:1] == "$":
         raise StatementNotSupported(what=f"The variable {name}", instead="")
+    if name == "@this":
+        return lambda row: row.get(name) or Document(row.items())
     return lambda row: row.get(name)
 
 
@@ -148,8 +183,8 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     if is_collection(value):
         items = list_items(value)
         context.links.get_all(item for item in items if isinstance(item, RID))
-        return [get_member(item, name, context) for item in items]
-    return value.get(name) if isinstance(value, RecordRow | ComputedRow) else None
+        return [context.links.count_value(get_member(item, name, context)) for item in items]
+    return None
 
 
 def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
@@ -168,18 +203,20 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
             ]
 
         return filter_items
-    evaluate_key = compile_expression(key, context)
+    evaluate_key = _compile_single_value(key, context)
 
     def get_item(row: Row) -> Any:
         value, subscript = evaluate_base(row), evaluate_key(row)
-        if isinstance(value, Mapping):
-            return value.get(to_text(subscript))
-        if isinstance(value, RID) and isinstance(subscript, str):
-            return get_member(value, subscript, context)
-        if is_collection(value) and is_number(subscript):
-            items = list_items(value)
-            return items[int(subscript)] if 0 <= subscript < len(items) else None
-        return None
+        if isinstance(subscript, str):
+            member = get_member(value, subscript, context)
+            # As in OrientDB: a collection of one item gives its member, and not a list.
+            return member[0] if is_collection(value) and len(member) == 1 else member
+        if subscript is None or value is None:
+            return None
+        if not is_number(subscript) or get_type(value) in (ValueType.MAP, ValueType.BINARY):
+            raise UnfitValue(detail=f"a {get_type(value)} has no item `{to_text(subscript)[:100]}`")
+        items = list_items(value) if is_collection(value) else []
+        return items[int(subscript)] if -1 < subscript < len(items) else None
 
     return get_item
 
@@ -189,9 +226,7 @@ def item_matches(item: Any, predicate: Callable[[Row], bool], context: Evaluatio
     if isinstance(item, RID):
         record = context.links.get(item)
         return record is not None and predicate(record)
-    if isinstance(item, Mapping):
-        return predicate(ComputedRow(dict(item)))
-    return isinstance(item, RecordRow | ComputedRow) and predicate(item)
+    return isinstance(item, Mapping) and predicate(ComputedRow(dict(item)))
 
 
 def _compile_call(
@@ -201,17 +236,27 @@ def _compile_call(
     evaluators = [compile_expression(argument, context) for argument in arguments]
     graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
     if graph_function is not None:
-        start = base[0] if base else lambda row: row
-        return lambda row: graph_function(
-            start(row), [to_text(evaluate(row)) for evaluate in evaluators], context.links, context.catalog
-        )
-    function = (METHODS if base else FUNCTIONS).get(to_lower_case(name))
-    if function is None:
-        raise StatementNotSupported(what=f"The method .{name}()" if base else f"The function {name}()", instead="")
-    if len(evaluators) not in function.arity:
-        raise UnfitValue(detail=f"{'.' if base else ''}{name}() does not take {len(evaluators)} arguments")
-    call, inputs = function.call, [*base, *evaluators]
-    return lambda row: call(*[evaluate(row) for evaluate in inputs])
+        start = base[0] if base else _get_current_record
+
+        def follow_edges(row: Row) -> Any:
+            value = start(row)
+            labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
+            has_records = isinstance(value, RecordRow | RID) or is_collection(value)
+            return graph_function(value, labels, context.links, context.catalog) if has_records else None
+
+        return follow_edges
+    function = get_builtin_function(name, len(arguments), is_method=bool(base))
+    call, count_value = function.call, context.links.count_value
+    if function.takes_now:
+        call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
+    return lambda row: count_value(
+        call(*[evaluate(row) for evaluate in base], *[count_value(evaluate(row)) for evaluate in evaluators])
+    )
+
+
+def _get_current_record(row: Row) -> Any:
+    """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
+    return row if isinstance(row, RecordRow) else row.get("@rid")
 
 
 # --- conditions
@@ -234,11 +279,8 @@ def _compile_predicate(expression: Expression, context: EvaluationContext) -> Ev
         case IsDefined(operand, negated):
             return _compile_is_defined(operand, negated, context)
         case Between(operand, low, high):
-            return _compile_between(
-                compile_expression(operand, context),
-                compile_expression(low, context),
-                compile_expression(high, context),
-            )
+            evaluators = [_compile_single_value(part, context) for part in (operand, low, high)]
+            return lambda row: is_between(*[evaluate(row) for evaluate in evaluators])
         case ContainsWhere(operand, condition):
             evaluate, predicate = compile_expression(operand, context), compile_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
@@ -255,20 +297,6 @@ def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationC
     return lambda row: (evaluate(row) is not None) is not negated
 
 
-def _compile_between(evaluate_value: Evaluator, evaluate_low: Evaluator, evaluate_high: Evaluator) -> Evaluator:
-    def is_between(row: Row) -> bool:
-        value, minimum, maximum = evaluate_value(row), evaluate_low(row), evaluate_high(row)
-        if is_number(value) and get_number_type(value) in (INTEGER, LONG):
-            # OrientDB converts the bounds to integers, too.
-            minimum, maximum = (int(bound) if is_number(bound) else bound for bound in (minimum, maximum))
-        order_to_minimum, order_to_maximum = compare_values(value, minimum), compare_values(value, maximum)
-        return (
-            order_to_minimum is not None and order_to_maximum is not None and order_to_minimum >= 0 >= order_to_maximum
-        )
-
-    return is_between
-
-
 def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
@@ -280,34 +308,50 @@ def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: Eval
 
 def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
-    left, right = compile_expression(expression.left, context), compile_expression(expression.right, context)
+    compile_operand = _compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
+    left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
     if operator is Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
+    if operator in (Comparator.IN, Comparator.NOT_IN) and _is_constant_list(expression.right):
+        is_member = compile_membership_test(right(ComputedRow({})))
+        return lambda row: is_member(left(row)) is (operator is Comparator.IN)
     test = COMPARISONS[operator]
     field_names = [side.name for side in (expression.left, expression.right) if isinstance(side, Field)]
-    if not field_names or operator not in COLLATED_OPERATORS:
+    if not field_names or operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
-    ignores_case = context.catalog.ignores_case
+    catalog = context.catalog
+
+    @cache
+    def ignores_case(class_name: str | None) -> bool:
+        # As in OrientDB: the first side that is a property decides.
+        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
+        return bool(declared) and catalog.ignores_case(class_name, declared[0])
 
     def compare_with_collation(row: Row) -> bool:
         left_value, right_value = left(row), right(row)
-        if any(ignores_case(row.class_name, name) for name in field_names):
+        if ignores_case(row.class_name):
             left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
         return test(left_value, right_value)
 
     return compare_with_collation
 
 
+def _is_constant_list(expression: Expression) -> bool:
+    if isinstance(expression, ListLiteral):
+        return all(isinstance(item, Literal) for item in expression.items)
+    return isinstance(expression, Subquery)
+
+
 def _lower_case_value(value: Any) -> Any:
     if isinstance(value, str):
         return to_lower_case(value)
-    return [_lower_case_value(item) for item in value] if is_collection(value) else value
+    return type(value)(map(_lower_case_value, value)) if is_collection(value) else value
 
 
 def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:
     subclass_names = context.catalog.get_subclass_names(to_text(class_name))
     if isinstance(value, RID):
         value = context.links.get(value)
-    if isinstance(value, RecordRow | ComputedRow | Document):
+    if isinstance(value, RecordRow | Document):
         value = value.class_name
     return isinstance(value, str) and to_lower_case(value) in subclass_names

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from http import HTTPStatus
@@ -22,41 +22,29 @@ from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.parameters import Parameters
-from quiesce.sql.parser import parse_statement
-from quiesce.sql.planner import MAX_SORT_ROWS, explain_plan, plan_query
+from quiesce.sql.parser import is_script, parse_statement
 from quiesce.sql.queries import split_into_batches
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
-from quiesce.sql.schema_statements import (
-    AlterCluster,
-    AlterProperty,
-    CreateCluster,
-    CreateIndex,
-    CreateProperty,
-    DropCluster,
-    DropIndex,
-    DropProperty,
-    SchemaStatement,
-)
+from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.scripts import build_plan_row, build_result_rows
 from quiesce.sql.syntax import (
     ClassTarget,
-    CreateEdge,
-    CreateVertex,
     Explain,
-    Insert,
     Literal,
     Projection,
     QueryTarget,
     Select,
-    Truncate,
 )
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
-from quiesce_tools.web.record_json import convert_json_parameters, graph_element_to_json, row_to_json
+from quiesce_tools.web.record_json import (
+    convert_json_parameters,
+    decode_submitted_json,
+    graph_element_to_json,
+    row_to_json,
+)
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
 
 # OrientDB's default limit for /query. /command has none.
 DEFAULT_QUERY_LIMIT = 20
-_CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,18 +73,32 @@ async def run_command(request: WebRequest) -> Response:
     )
 
 
+def refuse_fetch_plan(fetch_plan: str) -> None:
+    """Check that a fetch plan asks for no linked records. `*:0` is OrientDB's default.
+
+    Raises:
+        StatementNotSupported: it asks for some.
+    """
+    if fetch_plan.strip() not in ("", "*:0"):
+        raise StatementNotSupported(
+            what=f"The fetch plan {fetch_plan[:50]}", instead=": select the linked fields, as in SELECT country.name"
+        )
+
+
 def _parse_statement_request(request: WebRequest, body: bytes, default_limit: int | None) -> SubmittedStatement:
     language = request.get_path_argument(1, "sql")
     if to_lower_case(language) != "sql":
         raise StatementNotSupported(what=f"the language {language[:50]}", instead=": use sql")
+    refuse_fetch_plan(request.get_path_argument(4))
     text: Any = request.get_path_argument(2)
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
         try:
-            payload = msgspec.json.decode(body, type=dict[str, Any])
+            payload = decode_submitted_json(body, dict[str, Any])
         except (msgspec.MsgspecError, RecursionError) as error:
             raise InvalidRequest(detail=f"the body is not a JSON object: {error}") from None
         text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")
+        refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
     elif body.strip():
         try:
             text = body.decode()
@@ -144,6 +146,7 @@ class StatementExecution:
         self._submitted = submitted
         self._read_only = read_only
         self._started_s = time.monotonic()
+        self._batches = 0
 
     # --- the forms of the answer
 
@@ -192,15 +195,16 @@ class StatementExecution:
         endpoints = {
             end for edge in edges.values() for end in (edge.get("out"), edge.get("in")) if isinstance(end, RID)
         }
-        vertices |= self._read_records(endpoints - vertices.keys())
+        vertices |= self._read_records(endpoints - vertices.keys(), catalog)
         # An edge between two of the vertices is in the `out_` field of one and in the `in_` field of the other.
         inner_edge_rids = _collect_edge_rids(vertices.values(), "out_") & _collect_edge_rids(vertices.values(), "in_")
-        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys())
+        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys(), catalog)
         edges |= {rid: row for rid, row in inner_edges.items() if catalog.is_subclass(row.class_name or "", "E")}
         return [*vertices.values()], [*edges.values()]
 
     def _format_json_trailer(self) -> bytes:
-        return b',"elapsedMs":%d}' % ((time.monotonic() - self._started_s) * 1_000)
+        elapsed_ms = (time.monotonic() - self._started_s) * 1_000
+        return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
 
     def _filter_records(self, rows: Iterable[Row]) -> Iterator[RecordRow]:
         for row in rows:
@@ -208,14 +212,13 @@ class StatementExecution:
                 self._request.reserve_memory(row.size)
                 yield row
 
-    def _read_records(self, rids: Iterable[RID]) -> dict[RID, RecordRow]:
+    def _read_records(self, rids: Iterable[RID], catalog: Catalog) -> dict[RID, RecordRow]:
         """Read records, in their current state. Records that do not exist are left out."""
         rows_by_id = {}
         for batch in split_into_batches(sorted(rids)):
             records = self._thread.run(self._session.client.get(self._session.database, batch))
-            rows_by_id.update(
-                {row.rid: row for row in self._filter_records(map(RecordRow.from_record, records.values()))}
-            )
+            rows = (RecordRow.from_record(record, catalog.time_zone) for record in records.values())
+            rows_by_id.update({row.rid: row for row in self._filter_records(rows)})
         return rows_by_id
 
     # --- the rows
@@ -223,6 +226,9 @@ class StatementExecution:
     def execute(self) -> Iterator[Row]:
         """Run the statement. The rows of a query are computed when they are read."""
         submitted = self._submitted
+        if is_script(submitted.text) and not self._read_only:
+            result = self._run_change(submitted.text, submitted.values, submitted.named)
+            return iter(result.rows)
         statement = parse_statement(submitted.text, parameters=Parameters(submitted.values, submitted.named))
         self._request.read_only = isinstance(statement, Select)
         if isinstance(statement, Select):
@@ -230,16 +236,20 @@ class StatementExecution:
                 statement if statement.limit is not None else replace(statement, limit=submitted.limit)
             )
         if isinstance(statement, Explain):
-            lines = explain_plan(plan_query(statement.select, self._fetch_catalog()), sort_rows=MAX_SORT_ROWS)
-            plan = {"type": "QueryExecutionPlan", "prettyPrint": "\n".join(lines)}
-            return iter([ComputedRow({"executionPlan": plan, "executionPlanAsString": plan["prettyPrint"]})])
+            return iter([build_plan_row(statement.select, self._fetch_catalog())])
         if not isinstance(statement, WriteStatement):
             raise StatementNotSupported(what=f"{submitted.text.split()[0].upper()[:50]} over HTTP", instead="")
         if self._read_only:
             raise InvalidRequest(detail=f"Cannot execute query on non idempotent statement: {submitted.text[:200]}")
-        result = execute_command(self._session.client, self._thread, self._session.database, statement)
-        self._request.changed |= bool(result.count) or result.database is not None
-        return iter(_build_result_rows(statement, result))
+        return iter(build_result_rows(statement, self._run_change(statement)))
+
+    def _run_change(
+        self, statement: str | WriteStatement, values: Sequence[Any] = (), named: dict[str, Any] | None = None
+    ) -> CommandResult:
+        result = execute_command(self._session.client, self._thread, self._session.database, statement, values, named)
+        self._request.changed |= result.has_changed
+        self._batches = result.batches
+        return result
 
     def _execute_select(self, select: Select) -> Iterator[Row]:
         client, database = self._session.client, self._session.database
@@ -263,32 +273,9 @@ class StatementExecution:
         return Catalog(self._thread.run(self._session.client.database(self._session.database)))
 
 
-def _build_result_rows(statement: WriteStatement, result: CommandResult) -> list[Row]:
-    """Return the rows that OrientDB answers to a statement that changes something."""
-    if isinstance(statement, SchemaStatement):
-        return [] if result.database is None else [ComputedRow(_describe_schema_operation(statement, result.database))]
-    if isinstance(statement, Truncate) and isinstance(statement.target, ClassTarget):
-        name = statement.target.name
-        return [ComputedRow({"operation": "truncate class", "className": name, "count": result.count})]
-    if result.records or isinstance(statement, Insert | CreateVertex | CreateEdge):
-        return list(result.records)
-    return [ComputedRow({"count": result.count})]
-
-
-def _describe_schema_operation(statement: SchemaStatement, database: Database) -> dict[str, Any]:
-    description: dict[str, Any] = {"operation": to_lower_case(_CAMEL_CASE_BOUNDARY.sub(" ", type(statement).__name__))}
-    match statement:
-        case CreateProperty(class_name, name) | AlterProperty(class_name, name) | DropProperty(class_name, name):
-            return description | {"className": class_name, "propertyName": name}
-        case CreateCluster(name):
-            return description | {"clusterName": name, "finalId": Catalog(database).get_cluster(name).id}
-        case AlterCluster(name) | DropCluster(name):
-            return description | {"clusterName": name}
-        case CreateIndex(name):
-            return description | {"name": name}
-        case DropIndex(name):
-            return description | {"indexName": name}
-    return description | {"className": statement.name}
+def format_batch_count(batches: int) -> bytes:
+    """Return the entry of an answer which says that the changes were not one write. It is empty if they were."""
+    return b',"batches":%d' % batches if batches > 1 else b""
 
 
 def _collect_edge_rids(vertices: Iterable[RecordRow], prefix: str) -> set[RID]:

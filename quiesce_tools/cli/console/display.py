@@ -17,8 +17,8 @@ import msgspec
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
-from quiesce.sql.values import is_collection, list_items, to_text
 from quiesce.text import escape_to_single_line
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, IndexField
 from quiesce_tools.cli.formatting import format_index_status
@@ -455,6 +455,11 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
     ),
     "CREATE VERTEX": ("CREATE VERTEX [class] [SET ... | CONTENT {...}]", "Create a vertex."),
     "CREATE EDGE": ("CREATE EDGE [class] FROM #1:2 | (SELECT ...) TO ... [SET ...]", "Create edges between vertices."),
+    "BEGIN": ("BEGIN", "Open a transaction. Its statements read one state, and are applied together."),
+    "COMMIT": ("COMMIT [RETRY n]", "Apply the transaction. RETRY runs it again after a conflict."),
+    "ROLLBACK": ("ROLLBACK", "Discard the changes of the transaction."),
+    "LET": ("LET name = statement | expression", "Store rows or a value in the variable $name."),
+    "RETURN": ("RETURN $name | expression", "Show a variable or a value. It is the last statement of a script."),
     "CREATE CLASS": (
         "CREATE CLASS name [IF NOT EXISTS] [EXTENDS a, b] [CLUSTER id, ...] [ABSTRACT]",
         "Create a class.",

@@ -88,19 +88,21 @@ def _extend_strategy(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     several = st.lists(inner, min_size=2, max_size=3).map(tuple)
     arguments = st.lists(inner, max_size=2).map(tuple)
     keys = st.text(max_size=4)
-    # CONTAINS with a condition is a form of its own.
-    comparators = st.sampled_from([one for one in Comparator if one is not Comparator.CONTAINS])
-    conditions = st.builds(Comparison, comparators, inner, inner)
+    # CONTAINS with a condition is a form of its own. INSTANCEOF reads a name as a text.
+    special = (Comparator.CONTAINS, Comparator.INSTANCEOF)
+    comparators = st.sampled_from([comparator for comparator in Comparator if comparator not in special])
     values = inner.filter(lambda one: not isinstance(one, CONDITIONS))
+    conditions = st.builds(Comparison, comparators, inner, values)
     return st.one_of(
         st.builds(ListLiteral, st.lists(inner, max_size=3).map(tuple)),
         st.builds(MapLiteral, st.lists(st.tuples(keys, inner), max_size=2).map(tuple)),
         st.builds(MemberAccess, inner, names),
-        st.builds(Subscript, inner, inner),
+        # `[1 - 2]` is a range of items, which is refused.
+        st.builds(Subscript, inner, inner.filter(lambda key: getattr(key, "operator", "") != "-")),
         st.builds(FunctionCall, st.sampled_from(("out", "in", "Coalesce")), arguments),
         st.builds(FunctionCall, st.just("count"), st.just((Star(),))),
         st.builds(MethodCall, inner, st.sampled_from(("size", "toUpperCase")), arguments),
-        st.builds(Arithmetic, st.sampled_from("+-*/%"), inner, inner),
+        st.builds(Arithmetic, st.sampled_from((*"+-*/%", "||")), inner, inner),
         st.builds(Negative, inner),
         conditions,
         st.builds(Comparison, st.just(Comparator.CONTAINS), inner, values),
@@ -137,7 +139,7 @@ selects = st.builds(
     order_by=st.lists(st.builds(Ordering, expressions, st.booleans()), max_size=2).map(tuple),
     skip=st.integers(0, 100),
     limit=st.one_of(st.none(), st.integers(0, 100)),
-)
+).filter(lambda select: select.projections or select.target)
 
 
 @given(selects)
@@ -174,7 +176,7 @@ def evaluate_reference(expression: Expression, row: dict[str, Any]) -> Any:
                 Comparison(Comparator.GREATER_OR_EQUAL, operand, low),
                 Comparison(Comparator.LESS_OR_EQUAL, operand, high),
             )
-            return all(evaluate_reference(end, row) for end in ends)
+            return evaluate_reference(operand, row) is not None and all(evaluate_reference(end, row) for end in ends)
         case Comparison(Comparator.IN, left, ListLiteral(items)):
             return any(evaluate_reference(Comparison(Comparator.EQUAL, left, item), row) for item in items)
         case Comparison(operator, left, right):
@@ -186,7 +188,7 @@ def _compare_reference(operator: Comparator, left: Any, right: Any) -> bool:
     if operator is Comparator.NOT_EQUAL:
         return not _compare_reference(Comparator.EQUAL, left, right)
     if left is None or right is None:
-        return False
+        return left is right and operator in (Comparator.LESS_OR_EQUAL, Comparator.GREATER_OR_EQUAL)
     if isinstance(left, str):
         right = str(right)
     elif isinstance(right, str):

@@ -1,0 +1,343 @@
+"""Recognises the differences from OrientDB that docs/sql.md lists.
+
+A rule looks at one operator and at the values that its operands have in some record. So a rule excuses a statement only
+if the difference can occur in it with this data.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from decimal import Decimal
+from itertools import combinations, permutations, product
+from typing import Any, TypeAlias
+
+from quiesce.errors import QuiesceError
+from quiesce.records import RID, Document, Float, LinkBag
+from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, unwrap_column
+from quiesce.sql.functions import is_aggregate
+from quiesce.sql.graph import GRAPH_FUNCTIONS
+from quiesce.sql.rows import Row
+from quiesce.sql.syntax import (
+    CONDITIONS,
+    Arithmetic,
+    Between,
+    ClassTarget,
+    Comparison,
+    ContainsWhere,
+    Field,
+    FunctionCall,
+    IsDefined,
+    ListLiteral,
+    MemberAccess,
+    MethodCall,
+    Projection,
+    Select,
+    Star,
+    Subquery,
+    Subscript,
+)
+from quiesce.sql.values import is_multi_value
+
+RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
+
+# Each name is the first cell of a row in docs/sql.md.
+FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"
+NUMBER_TYPES = "equal numbers of different types in collections, groups, `min` and `max`"
+OVERFLOW = "a number that does not fit the type of the other operand, or of a `sum`"
+NEGATIVE_ZERO = "`-0.0 = 0.0`"
+TIME_TEXTS = "a text with a time in another format than `2020-01-02 05:00:00`"
+SUBQUERIES = "a subquery, a list of one item or a document of one field in the place of a value"
+SINGLE_VALUES = "a single value after IN or CONTAINSANY"
+DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
+ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
+TEXT_OF_OBJECTS = "text of a set, a map, a document, a link or bytes"
+BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
+SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
+NULL_IN_METHODS = "`replace` of null or with null"
+SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
+MIXED_ORDER = "ORDER BY values of different types"
+DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
+NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
+BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
+GRAPH_OPERANDS = "`out()` and the like before IN"
+ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
+LOADED_LINKS = "a link of a linked record, after CONTAINS or compared with a text"
+ALL_DIFFERENCES = (
+    FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
+    TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
+    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS,
+)  # fmt: skip
+
+_SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
+_MEMBERSHIP = ("IN", "NOT IN", "CONTAINS", "CONTAINSALL", "CONTAINSANY", "CONTAINSVALUE")
+_BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace")
+_ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
+_AGGREGATES = ("min", "max", "sum", "avg")
+_TIMES = (ValueType.DATE, ValueType.DATETIME)
+OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
+
+
+def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
+    """Return the documented differences that can change the result of a statement on the class T."""
+    differences = {
+        ORDERED_THIS
+        for node in _walk(statement)
+        if isinstance(node, Select) and node.order_by and node.projections == (Projection(Field("@this")),)
+    }
+    has_star = any(node == Projection(Star()) for node in _walk(statement))
+    item_operands = [operand for condition in _list_item_conditions(statement) for operand in _walk(condition)]
+    for operator, operands in _list_operations(statement):
+        if operator == "INSTANCEOF" and has_star:
+            differences.add(DEFINED_PATHS)
+        columns = tuple(Projection(operand, str(position)) for position, operand in enumerate(operands))
+        try:
+            rows = [[value for _, value in row.items()] for row in run_select(Select(columns, ClassTarget("T")))]
+        except QuiesceError:
+            continue
+        differences.update(_inspect_syntax(operator, operands))
+        for values in rows:
+            differences.update(_inspect_values(operator, values))
+        if (
+            operator in (*_SINGLE, *_MEMBERSHIP)
+            and (isinstance(operands[1], MemberAccess) or operands[1] in item_operands)
+            and any(
+                isinstance(right, RID) and (operator == "CONTAINS" or isinstance(left, str)) for left, right in rows
+            )
+        ):
+            differences.add(LOADED_LINKS)
+        if operator in (*_AGGREGATES, "GROUP", "ORDER"):
+            differences.update(_inspect_column(operator, [values[0] for values in rows]))
+    return differences
+
+
+def _walk(node: Any) -> Iterator[Any]:
+    if is_dataclass(node):
+        yield node
+        node = tuple(getattr(node, field.name) for field in fields(node))
+    if type(node) is tuple:
+        for child in node:
+            yield from _walk(child)
+
+
+def _list_item_conditions(statement: Any) -> Iterator[Any]:
+    """Yield the conditions that test the items of a collection."""
+    for node in _walk(statement):
+        if isinstance(node, ContainsWhere):
+            yield node.condition
+        elif isinstance(node, Subscript) and isinstance(node.key, CONDITIONS):
+            yield node.key
+
+
+def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    for node in _walk(statement):
+        match node:
+            case Comparison(operator, left, right) | Arithmetic(operator, left, right):
+                yield str(operator), (left, right)
+                if isinstance(node, Arithmetic) and (isinstance(left, Arithmetic) or isinstance(right, Arithmetic)):
+                    yield "CHAIN", (node,)
+            case Between(operand, low, high):
+                yield from (("BETWEEN", (operand, bound)) for bound in (low, high))
+            case MethodCall(base, name, arguments):
+                yield name.lower(), (base, *arguments)
+            case FunctionCall(name, arguments) if name.lower() in GRAPH_FUNCTIONS:
+                yield name.lower(), (node,)
+            case FunctionCall(name, arguments) if arguments != (Star(),):
+                yield name.lower(), arguments
+            case Subscript(base, key):
+                yield "[]", (base, key)
+            case MemberAccess(base, _):
+                yield ".", (base,)
+            case IsDefined(operand, _):
+                yield "DEFINED", (operand,)
+            case Select():
+                yield from _list_keys(node)
+
+
+def _list_keys(select: Select) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield the expressions by which a query groups or orders its rows."""
+    for projection in select.projections:
+        if (select.group_by or select.distinct) and not is_aggregate(projection.expression):
+            yield "GROUP", (projection.expression,)
+        if any(ordering.expression == Field(projection.alias or "") for ordering in select.order_by):
+            yield "ORDER", (projection.expression,)
+    yield from (("ORDER", (ordering.expression,)) for ordering in select.order_by)
+
+
+def follows_edges(expression: Any) -> bool:
+    """Return whether the value of an expression may be that of `out()` or the like, an iterator in OrientDB."""
+    if not isinstance(expression, FunctionCall | MethodCall):
+        return False
+    passes_argument = expression.name.lower() in ("coalesce", "ifnull", "if")
+    return expression.name.lower() in GRAPH_FUNCTIONS or (
+        passes_argument and any(map(follows_edges, expression.arguments))
+    )
+
+
+def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
+    if operator in (*_SINGLE, "+", "-", "*", "/", "%", "CONTAINSALL", "CONTAINSANY") and any(
+        isinstance(operand, Subquery) for operand in operands
+    ):
+        yield SUBQUERIES
+    if follows_edges(operands[0]) and (
+        operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY")
+        or (operator == "CONTAINS" and isinstance(operands[1], Subquery | ListLiteral))
+    ):
+        yield BAGS
+    if operator in ("IN", "NOT IN") and follows_edges(operands[0]):
+        yield GRAPH_OPERANDS
+    if operator == "DEFINED" and not isinstance(operands[0], Field):
+        yield DEFINED_PATHS
+    if operator == "INSTANCEOF" and operands[0] != Field("@this"):
+        yield DEFINED_PATHS
+
+
+def flatten_value(value: Any) -> Iterator[Any]:
+    """Yield a value and all values in it."""
+    yield value
+    if isinstance(value, dict) or is_collection(value):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from flatten_value(item)
+
+
+def is_unordered(value: Any) -> bool:
+    return get_type(value) in (ValueType.SET, ValueType.MAP, ValueType.DOCUMENT) and len(value) > 1
+
+
+def has_own_text(value: Any) -> bool:
+    return any(is_unordered(part) or isinstance(part, Document | RID | bytes) for part in flatten_value(value))
+
+
+def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
+    first = values[0]
+    parts = [part for value in values for part in flatten_value(value)]
+    if operator in (*_SINGLE, *_MEMBERSHIP):
+        yield from _inspect_comparison(operator, *values)
+    yield from _inspect_texts(operator, values)
+    if operator == "CHAIN" and first is None:
+        yield NULL_CHAINS
+    if operator == "replace" and any(value is None for value in values):
+        yield NULL_IN_METHODS
+    if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
+        yield TIME_TEXTS
+    if operator in ("=", "<>", *_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(
+        isinstance(part, bytes) for part in parts
+    ):
+        yield BYTES
+    if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(is_unordered, parts)):
+        by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
+        if not by_name or get_type(first) is ValueType.SET:
+            yield ORDER_OF_SETS
+    if operator in ("both", "bothe") and first is not None:
+        yield ORDER_OF_SETS
+    if operator == "[]" and (
+        isinstance(first, Document)
+        or (isinstance(values[1], bool) and isinstance(first, dict))
+        or (isinstance(values[1], str) and any(isinstance(part, RID | Document) for part in parts))
+    ):
+        yield DOCUMENTS
+    if operator in ("asinteger", "aslong", "asfloat", "asdecimal", "asboolean", "if"):
+        yield from _inspect_number_size(first, 1 << 31)
+
+
+def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
+    if operator in _ON_TEXTS and any(map(has_own_text, values)):
+        yield TEXT_OF_OBJECTS
+    if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
+        yield SURROGATES
+
+
+def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
+    if is_number(value) and not -limit <= value < limit:
+        yield OVERFLOW
+
+
+def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
+    if (
+        operator in ("IN", "NOT IN", "CONTAINSANY")
+        and not is_collection(right)
+        and (right is not None or operator == "CONTAINSANY")
+    ):
+        yield SINGLE_VALUES
+    if (
+        operator.startswith("CONTAINS")
+        and isinstance(left, LinkBag)
+        and (operator != "CONTAINS" or is_collection(right))
+    ):
+        yield BAGS
+    for one_side, other_side in product(flatten_value(left), flatten_value(right)):
+        is_nested = one_side is not left or other_side is not right
+        yield from _inspect_pair(operator, one_side, other_side, right, is_nested=is_nested)
+
+
+def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested: bool) -> Iterator[str]:
+    """Inspect two values that a comparison may compare. `whole` is its right operand, which contains `right`."""
+    left_type, right_type = get_type(left), get_type(right)
+    if left is None or right is None:
+        return
+    if is_number(left) and is_number(right):
+        yield from _inspect_numbers(left, right, is_nested=is_nested)
+    if is_number(right) or isinstance(right, str):
+        limits = {ValueType.BOOLEAN: 1 << 31, ValueType.SHORT: 1 << 15, ValueType.BYTE: 1 << 7}
+        if operator == "BETWEEN" or left_type is ValueType.BOOLEAN:
+            yield from _inspect_number_size(right, limits.get(left_type, 1 << 31))
+    if left_type is ValueType.SHORT and right_type is ValueType.BYTE:
+        yield from _inspect_number_size(left, 1 << 7)
+    if left_type in _TIMES and isinstance(right, str) and OTHER_TIME_TEXT.fullmatch(right):
+        yield TIME_TEXTS
+    if isinstance(left, str) and not isinstance(right, RID) and has_own_text(right):
+        yield TEXT_OF_OBJECTS
+    # Behind a link, OrientDB compares the first field of a document.
+    has_field = any(
+        isinstance(side, Document) and other in side.values() for side, other in permutations((left, right))
+    )
+    if has_field or (isinstance(left, Document) and isinstance(right, dict)):
+        yield DOCUMENTS
+    if left_type is ValueType.LIST and right_type is ValueType.SET and len(right) > 1:
+        yield ORDER_OF_SETS
+    if (
+        is_collection(right)
+        and len(right) == 1
+        and not is_multi_value(left)
+        and (operator in _SINGLE or right is not whole)
+    ):
+        yield SUBQUERIES
+    column = unwrap_column(right)
+    if unwrap_column(left) is not left or (
+        column is not right and (get_type(column) is not left_type or is_multi_value(left))
+    ):
+        yield SUBQUERIES
+
+
+def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:
+    are_close = math.isclose(left, right, rel_tol=1e-6)
+    if left == right == 0 and math.copysign(1, left) != math.copysign(1, right):
+        yield NEGATIVE_ZERO
+    if are_close and is_nested and (get_type(left) is not get_type(right) or str(left) != str(right)):
+        yield NUMBER_TYPES
+    kinds = {type(left), type(right)}
+    if are_close and len(kinds) == 2 and kinds <= {Float, float, Decimal}:
+        yield FRACTIONS
+
+
+def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
+    """Inspect the values that an aggregate, a grouping or an ordering gets from all records."""
+    parts = [part for value in values for part in flatten_value(value)]
+    numbers = [part for part in parts if is_number(part)]
+    if operator == "ORDER" and len({get_type(value) for value in values} - {ValueType.NULL}) > 1:
+        yield MIXED_ORDER
+    if operator in ("min", "max") and len(set(map(get_type, numbers))) > 1:
+        yield NUMBER_TYPES
+    if operator in ("GROUP", "ORDER", "min", "max"):
+        for left, right in combinations(numbers, 2):
+            yield from _inspect_numbers(left, right, is_nested=True)
+    if operator == "GROUP" and any(isinstance(part, bytes) for part in parts):
+        yield BYTES
+    if operator == "GROUP" and any(isinstance(part, Document) for part in parts):
+        yield DOCUMENTS
+    if operator == "avg" and any(get_type(number) in (ValueType.BYTE, ValueType.SHORT) for number in numbers):
+        yield SMALL_AVERAGE
+    if operator in ("sum", "avg"):
+        yield from _inspect_number_size(sum(abs(number) for number in numbers if type(number) is int), 1 << 31)
