@@ -64,7 +64,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
     if isinstance(error := state.cluster_error, WrongCluster) and state.observer:
         yield _build_wrong_cluster_condition(error)
     elif error is not None:
-        observer = f"coordinator {state.observer}" if state.observer else "this command"
+        observer = f"coordinator {state.observer}" if state.observer else "this machine"
         if state.awaits_restore:
             summary = "The nodes have no data, and wait for a restore."
             remedy = "Restore a snapshot with `quiesce restore latest`: docs/guide/disaster.md"
