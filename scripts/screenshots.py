@@ -33,8 +33,8 @@ def with_month(route: Route) -> None:
         {"date": day.isoformat(), "state": state, "runs": []} for day, state in zip(days, MONTH, strict=True)
     ]
     content["policies"] = [first]
-    newest = content["newest"]
-    content["restore_commands"][newest] = f"quiesce restore {newest} --repository /backups --data restored"
+    for snapshot in content["snapshots"]:
+        snapshot["repository"] = "/backups"
     route.fulfill(response=answer, body=json.dumps(content))
 
 

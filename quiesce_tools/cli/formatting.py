@@ -119,8 +119,7 @@ def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
     """Return the latency of `reads` or `writes`; empty if there were none."""
     if not latencies or not latencies[kind]["calls"]:
         return ""
-    quantiles = (f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
-    return f"{', '.join(quantiles)} in {format_amount(latencies[kind]['calls'], 'calls')}"
+    return ", ".join(f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
 
 
 def format_job_problems(job: Job) -> str:
@@ -180,10 +179,9 @@ def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_
 
 
 class ProgressPrinter:
-    """Shows a progress bar while pages are written. `detailed`: also each event, and progress without a terminal."""
+    """Prints each event of a job once, and shows a progress bar while pages are written."""
 
-    def __init__(self, output: Output, stack: ExitStack, *, detailed: bool) -> None:
-        self._detailed = detailed
+    def __init__(self, output: Output, stack: ExitStack) -> None:
         self.job = Job()
         self._output = output
         self._printed_events = 0
@@ -194,7 +192,7 @@ class ProgressPrinter:
         if not self.job.id:
             self._output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
         self.job = response.job
-        for event in response.job.events[self._printed_events :] if self._detailed else ():
+        for event in response.job.events[self._printed_events :]:
             details = {
                 "job_id": response.job.id,
                 **fields_to_json(event, "at_ms", "step"),
@@ -202,11 +200,7 @@ class ProgressPrinter:
             }
             self._output.print_message(format_job_event(event), **details)
         self._printed_events = max(self._printed_events, len(response.job.events))
-        if (
-            response.HasField("snapshot")
-            and response.snapshot.pages_total
-            and (self._detailed or self._output.animated)
-        ):
+        if response.HasField("snapshot") and response.snapshot.pages_total:
             pages = response.snapshot
             uploaded = pages.bytes_uploaded if self._output.json else format_size(pages.bytes_uploaded)
             details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}

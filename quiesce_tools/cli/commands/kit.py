@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -75,8 +74,7 @@ def write_recovery_kit(
         raise FileUnusable(file=file, detail=detail)
     kit, now_ms = read_kit(file) if file.exists() else RecoveryKit(), clock_ms()
     if unknown_names := {*removed_names} - {repository.name for repository in kit.repositories}:
-        command = f"`quiesce kit show {shlex.quote(str(file))}`"
-        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
+        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see `quiesce kit show`")
     authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterable
 from contextlib import ExitStack
 from operator import attrgetter
@@ -261,7 +260,7 @@ def _restore_into_directories(
         lines = [
             f"{summary.format_headline()}, read back and compared.",
             f"{new_cluster} created in {data}.",
-            f"Start it: quiesce up --data {shlex.quote(str(data))}",
+            f"Start it: quiesce up --data {data}",
         ]
     lines += [
         f"It gets a new certificate authority, and backs up to {layout.repository}.",
