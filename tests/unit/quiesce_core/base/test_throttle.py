@@ -1,21 +1,21 @@
 """The throttle with the real clock."""
 
-import _thread
-import threading
+import subprocess
+import sys
 
-import pytest
+from tests.paths import ROOT
 
+# `interrupt_main` marks the signal as received, but wakes no thread. The same happens if it arrives just before a wait.
+_WAIT_AN_HOUR = """
+import _thread, signal, sys, threading
 from quiesce_core.base.throttle import Throttle
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+threading.Timer(0.1, _thread.interrupt_main, [signal.SIGTERM]).start()
+Throttle(1).consume(3_600)
+"""
 
 
 def test_signal_that_missed_the_wait_still_ends_it() -> None:
-    # This marks the signal as received, but wakes no thread. The same happens if it arrives just before the wait.
-    timer = threading.Timer(0.1, _thread.interrupt_main)
-
-    def wait_an_hour() -> None:
-        timer.start()
-        Throttle(1).consume(3_600)
-
-    with pytest.raises(KeyboardInterrupt):
-        wait_an_hour()
-    timer.join()
+    # It needs a process of its own, because other tests change the handlers of signals.
+    assert subprocess.run([sys.executable, "-c", _WAIT_AN_HOUR], cwd=ROOT, timeout=60, check=False).returncode == 7
