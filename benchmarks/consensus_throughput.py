@@ -64,7 +64,7 @@ async def _node(
         node_id=node_id, cluster_id="bench", members=members, directory=directory, state=state,
         on_removed=stop.set, options=ConsensusOptions(),
     )  # fmt: skip
-    server = PeerServer(to_internal_address(members[node_id]))
+    server = PeerServer(node_id, to_internal_address(members[node_id]))
     await consensus.start()
     await server.start()
     server.set_handlers(consensus.peer_handlers)

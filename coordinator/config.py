@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from coordinator.backup.model import MAX_BUDGET_MS, MAX_LEASE_MS, MIN_LEASE_MS, JobTimeouts
+from coordinator.schedule.policies import is_policy_name
 from quiesce.addresses import join_address, split_address
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS
@@ -49,8 +50,10 @@ class CoordinatorConfig:
     cluster: Sequence[str]
     # Empty: no metrics endpoint.
     metrics: str
-    # The address for reports about backups. It may contain a secret. Empty: no reports.
+    # The address for reports of conditions. It may contain a secret. Empty: no reports.
     webhook: str
+    # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
+    heartbeats: Mapping[str, str]
     # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
     repositories: Mapping[str, str]
     # For each of these addresses, the address with its profile.
@@ -109,7 +112,7 @@ def _parse_latency_budget(key: str, value: object) -> int:
     return make_duration_parser(1, MAX_BUDGET_MS)(key, value) if str(value).strip() else 0
 
 
-def _parse_webhook_url(key: str, value: object) -> str:
+def _parse_secret_url(key: str, value: object) -> str:
     """Return the address in a value, or in the file that it names. No error may show the address, or parts of it."""
     text = str(value).strip()
     if not text:
@@ -130,6 +133,22 @@ def _parse_webhook_url(key: str, value: object) -> str:
     return text
 
 
+def _parse_heartbeats(key: str, value: object) -> dict[str, str]:
+    """Return the addresses in a table, or in a text such as `nightly=URL,hourly=FILE`, by the name of the policy."""
+    if isinstance(value, Mapping):
+        pairs = [(str(name), url) for name, url in value.items()]
+    else:
+        parts = [part.partition("=") for part in str(value).split(",") if part.strip()]
+        pairs = [(name.strip(), url) for name, _, url in parts]
+    urls: dict[str, str] = {}
+    for name, url in pairs:
+        # The error does not show the name. If the name was forgotten, this is the secret address.
+        if not is_policy_name(name) or name in urls or not str(url).strip():
+            raise InvalidConfiguration(detail=f"{key}: it must name each policy once, with its URL: POLICY=URL,…")
+        urls[name] = _parse_secret_url(f"{key}: {name}", url)
+    return urls
+
+
 _parse_timeout = make_duration_parser(1_000, DAY_MS)
 KEYS = (
     ConfigKey("listen", _parse_address, "127.0.0.1:7100", "Address to listen on.", "HOST:PORT"),
@@ -138,8 +157,9 @@ KEYS = (
         "Address for clients and other coordinators (default: --listen).", "HOST:PORT",
     ),
     ConfigKey("metrics", _parse_optional_address, "", "Address for Prometheus metrics (default: none).", "HOST:PORT"),
-    ConfigKey("webhook", _parse_webhook_url, "",
-        "URL for reports of failed and missed backups, or a file with it.", "URL"),
+    ConfigKey("webhook", _parse_secret_url, "",
+        "URL for alerts, such as missed backups, or a file with it.", "URL"),
+    ConfigKey("heartbeats", _parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
     ConfigKey(
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
@@ -167,8 +187,8 @@ KEYS = (
     ),
     ConfigKey("drain_timeout", _parse_timeout, "60s", "Maximum time until a replica is drained.", DURATION, rare=True),
     ConfigKey("checkpoint_timeout", _parse_timeout, "60s", "Maximum time to create a checkpoint.", DURATION, rare=True),
-    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot.", DURATION,
-        rare=True),
+    ConfigKey("stall_timeout", _parse_timeout, "2m", "Maximum time without progress of a snapshot or repository.",
+        DURATION, rare=True),
     ConfigKey("publish_timeout", _parse_timeout, "10m", "Maximum time to lock and to publish a snapshot.",
         DURATION, rare=True),
     ConfigKey(
@@ -211,6 +231,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         advertise=parsed["advertise"],
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
+        heartbeats=parsed["heartbeats"],
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),

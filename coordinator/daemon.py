@@ -21,7 +21,10 @@ from coordinator.config import CoordinatorConfig
 from coordinator.drills.drill import DrillTimeouts
 from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
-from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState
+from coordinator.health.coordinators import CoordinatorRegistry
+from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
+from coordinator.monitoring.heartbeats import Heartbeats
+from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState, build_condition_metrics
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
 from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
@@ -40,6 +43,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
     drill_pb2_grpc,
+    health_pb2_grpc,
     policy_pb2_grpc,
     retention_pb2_grpc,
     snapshot_pb2_grpc,
@@ -56,8 +60,13 @@ from quiesce_core.snapshot import build_snapshot_id
 log = structlog.get_logger()
 
 SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE]
-# The daemon ends within five seconds of SIGTERM. Most of that time is for jobs, which the next coordinator continues.
-STOP_JOBS_S = 4.0
+# These work on every coordinator, not only on the leader.
+STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE]
+# The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
+# coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
+STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
+STOP_DRILLS_S = 4.0
+_MIN_RELEASE_S = 0.3
 STOP_CALLS_S = 0.5
 # If a transfer cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
 STOP_TRANSFERS_S = 2.0
@@ -122,28 +131,40 @@ async def serve(config: CoordinatorConfig) -> None:
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
-    while not stop.is_set():
-        await _serve_cluster(config, stop)
+    heartbeats = Heartbeats(config.heartbeats)
+    heartbeats_task = asyncio.create_task(heartbeats.run())
+    webhook = Webhook(config.webhook, coordinator=_get_own_name(config), clock=read_clocks) if config.webhook else None
+    try:
+        while not stop.is_set():
+            await _serve_cluster(config, stop, heartbeats, webhook)
+        if webhook is not None:
+            await webhook.report_stop()
+    finally:
+        heartbeats_task.cancel()
 
 
-async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None:
-    """Serve one life of the cluster: until `stop` is set, or until a new cluster has taken its name and addresses."""
+def _get_own_name(config: CoordinatorConfig) -> str:
+    # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
+    return f"{socket.gethostname()} {config.advertise or config.listen}"
+
+
+async def _serve_cluster(
+    config: CoordinatorConfig, stop: asyncio.Event, heartbeats: Heartbeats, webhook: Webhook | None
+) -> None:
+    """Serve one life of the cluster: until `stop` is set, or until a descendant has taken its addresses."""
 
     def locate_repository(repository: str) -> str:
         return resolve_repository(repository, config.repositories)
 
     async with AsyncClient(config.cluster, name="coordinator", **get_daemon_credentials()) as client:
-        known_repositories = KnownRepositories(client, config.repositories, config.profiled_addresses)
+        known_repositories = KnownRepositories(
+            client, config.repositories, config.profiled_addresses, config.timeouts.stall_ms / 1000
+        )
         threads = RepositoryThreads(known_repositories)
         policies = PolicyStore(client)
         repositories = Repositories(threads, policies.build_manifest_documents)
-        leadership = Leadership(
-            client,
-            # The name stays the same after a restart, so that the coordinator need not wait until its own lease ends.
-            holder=f"{socket.gethostname()} {config.advertise or config.listen}",
-            address=config.advertise or config.listen,
-            clock_ms=lambda: read_clocks().mono_ms,
-        )
+        address, holder = config.advertise or config.listen, _get_own_name(config)
+        leadership = Leadership(client, holder=holder, address=address, clock_ms=lambda: read_clocks().mono_ms)
         jobs = BackupJobManager(
             client=client,
             repositories=repositories,
@@ -199,9 +220,11 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
 
         def wake_after_backup() -> None:
             pruner.wake()
-            copier.wake()
+            # After a repair, an operator runs the policy, and expects the copy at once.
+            copier.reset_backoff()
 
         scheduler.on_success = wake_after_backup
+        scheduler.on_published = heartbeats.report_snapshot
         retention_pb2_grpc.add_RetentionServicer_to_server(
             RetentionService(pruner=pruner, locate=locate_repository), server.grpc
         )
@@ -229,27 +252,41 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
             )
 
         metrics = CoordinatorMetrics(fetch_state=fetch_metrics_state, is_leader=jobs.ready.is_set, clock=clock_ms)
+        registry = CoordinatorRegistry(client, holder=holder, address=address, is_leader=lambda: leadership.is_leader)
+        monitor = HealthMonitor(
+            client=client,
+            addresses=config.cluster,
+            address=address,
+            leadership=leadership,
+            registry=registry,
+            policies=policies,
+            list_repositories=snapshots.list_repositories,
+            read_spaces=spaces.read_free_space,
+            load_missing_counts=missing.load_missing_counts,
+            expected_policies=list(config.heartbeats),
+            get_diverged_nodes=lambda: metrics.diverged_nodes,
+        )
+        health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
         await server.set_serving("", True)
-        for name in SERVICES:
-            await server.set_serving(name, False)
-        # Transfers work on every coordinator, not only on the leader.
-        await server.set_serving(TRANSFER_SERVICE, True)
-        port = await server.start([*SERVICES, TRANSFER_SERVICE])
+        for name in (*SERVICES, *STANDBY_SERVICES):
+            await server.set_serving(name, name in STANDBY_SERVICES)
+        port = await server.start([*SERVICES, *STANDBY_SERVICES])
         log.info("listening", address=config.listen, port=port, cluster=", ".join(config.cluster))
 
         async def collect_metrics() -> list[Metric]:
-            return [*await metrics.collect(), *build_request_metrics(server.requests)]
+            return [
+                *await metrics.collect(),
+                *build_condition_metrics(monitor.conditions),
+                *build_request_metrics(server.requests),
+            ]
 
         endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
         leader_loops = [
             jobs.run_as_leader, scheduler.run,
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
         ]  # fmt: skip
-        if config.webhook:
-            webhook = Webhook(config.webhook, policies=policies, cluster_id=lambda: client.cluster_id, clock=clock_ms)
-            leader_loops.append(lambda: webhook.run(jobs.ready))
         audit_task = (
             asyncio.create_task(server.authorizer.audit.run(client.audit.append))
             if server.authorizer is not None
@@ -263,17 +300,18 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
         )
         divergence_task = asyncio.create_task(_report_divergence_health(metrics, server))
         drills_ready = asyncio.create_task(drills.make_ready())
+        monitor_task = asyncio.create_task(_monitor_and_report(monitor, webhook, client, leadership))
         is_replaced = False
         try:
             with endpoint, report_ready_to_systemd():
-                await _wait_for_shutdown(stop, members_task, lease_task, leader_task, drills_ready)
+                await _wait_for_shutdown(stop, members_task, lease_task, leader_task, drills_ready, monitor_task)
             is_replaced = not stop.is_set()
         finally:
             log.info("stopping")
             if not is_replaced:
                 notify_systemd("STOPPING=1")
-            await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_JOBS_S))
-            await leadership.release()
+            monitor_task.cancel()
+            await _hand_over_work(jobs, drills, leadership)
             for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):
                 task.cancel()
             await server.stop(STOP_CALLS_S)
@@ -283,6 +321,13 @@ async def _serve_cluster(config: CoordinatorConfig, stop: asyncio.Event) -> None
                 await asyncio.wait([audit_task])
             if not is_replaced or stop.is_set():
                 schedule_forced_exit()
+
+
+async def _hand_over_work(jobs: BackupJobManager, drills: RestoreDrills, leadership: Leadership) -> None:
+    """Leave the jobs to the next coordinator, interrupt a drill, and release the leadership."""
+    deadline_s = time.monotonic() + HAND_OVER_S
+    await asyncio.gather(jobs.stop(STOP_JOBS_S), drills.stop(STOP_DRILLS_S))
+    await leadership.release(max(deadline_s - time.monotonic(), _MIN_RELEASE_S))
 
 
 async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:
@@ -299,6 +344,16 @@ async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[Non
                 task.result()
     finally:
         stopping.cancel()
+
+
+async def _monitor_and_report(
+    monitor: HealthMonitor, webhook: Webhook | None, client: AsyncClient, leadership: Leadership
+) -> None:
+    """Keep the conditions up to date, and send them to the webhook. This runs whether or not the coordinator leads."""
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(monitor.run())
+        if webhook is not None:
+            tasks.create_task(webhook.run(monitor, client, lambda: leadership.is_leader))
 
 
 async def _report_divergence_health(metrics: CoordinatorMetrics, server: RpcServer) -> None:

@@ -83,6 +83,8 @@ class NodeConfig:
     checkpoint_rate: int
     # Bytes. None: the default, which depends on the size of the disk.
     disk_reserve: int | None
+    # Bytes. None: half of the reserve, 512 MiB at most.
+    disk_ballast: int | None
     drain_grace: float
     stop_grace: float
 
@@ -123,7 +125,7 @@ def _parse_rate(key: str, value: object) -> int:
     return bytes_per_s
 
 
-def _parse_disk_reserve(key: str, value: object) -> int | None:
+def _parse_optional_size(key: str, value: object) -> int | None:
     return None if value == "" else parse_size_setting(key, value)
 
 
@@ -181,8 +183,13 @@ KEYS = (
         "Maximum bytes per second that this node sends to nodes that need the whole store.", SIZE, rare=True,
     ),
     ConfigKey(
-        "disk_reserve", _parse_disk_reserve, "",
+        "disk_reserve", _parse_optional_size, "",
         "Free space that the node keeps on its disk.  [default: 1GiB, or 5 % of a small disk]", SIZE,
+    ),
+    ConfigKey(
+        "disk_ballast", _parse_optional_size, "",
+        "Size of a file that the node removes if its disk is full.  [default: 512MiB, or half of a smaller reserve]",
+        SIZE, rare=True,
     ),
     ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION,
         rare=True),

@@ -33,8 +33,10 @@ from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.service.audit import AuditService
+from nodes.service.ballast import Ballast, free_space_for_start, wait_for_free_space
+from nodes.service.compactor import Compactor
 from nodes.service.databases import DatabasesService, run_index_builds
-from nodes.service.free_space import FreeSpaceMonitor, Watermark, wait_for_free_space
+from nodes.service.free_space import FreeSpaceMonitor
 from nodes.service.members import ClusterMembers
 from nodes.service.node import NodeService, build_node_metrics
 from nodes.service.records import RecordsService
@@ -52,8 +54,11 @@ from nodes.service.serving import GateState, ServingGate
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
 from nodes.service.users import UsersService
+from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.leases import LeaseId
+from nodes.store.engine import FULL_WORKSPACE_BYTES
+from nodes.store.store import StoreFileSystem
 from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
@@ -72,6 +77,7 @@ _WARNING_INTERVAL_S = 10.0
 # Threads for long reads. Short reads run on the event loop. More threads would only wait for the interpreter lock.
 _READ_THREADS = 4
 _CANCEL_GRACE_S = 0.5
+_MIN_WORKSPACE_BYTES = 4 << 20
 _log = structlog.get_logger("node")
 
 
@@ -104,7 +110,7 @@ async def run_daemon(config: NodeConfig) -> None:
     elif identity.removed:
         raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
     # Open both ports before the directory is locked: if an address is in use, nothing must be written.
-    server, peer_server = _open_client_server(config), PeerServer(to_internal_address(config.listen))
+    server, peer_server = _open_client_server(config), PeerServer(config.node_id, to_internal_address(config.listen))
     await peer_server.start()
     try:
         data.lock()
@@ -161,12 +167,22 @@ async def _identify_and_run_node(
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:
-    """Wait for free space, so that a start does not fail halfway. Return False if the daemon is stopped first."""
+    """Free the space that a start needs, or wait for it. Return False if the daemon is stopped first."""
     try:
-        reserve = compute_default_reserve_bytes(data.path) if config.disk_reserve is None else config.disk_reserve
-        return await wait_for_free_space(data.path, reserve, stop, read_free_bytes)
+        needed_bytes = await asyncio.to_thread(free_space_for_start, data, _get_reserve_bytes(config))
+        return await wait_for_free_space(data.path, needed_bytes, stop, read_free_bytes)
     except OSError as error:
-        raise build_disk_error("statvfs", data.path, error) from error
+        raise build_disk_error("freeing space", data.path, error) from error
+
+
+def _get_reserve_bytes(config: NodeConfig) -> int:
+    return compute_default_reserve_bytes(config.data) if config.disk_reserve is None else config.disk_reserve
+
+
+def _compute_workspace_bytes(config: NodeConfig) -> int:
+    """Return the free space to which the sizes of the log and the store are fitted. It is less only on a small disk."""
+    reserve_bytes = max(_get_reserve_bytes(config), compute_default_reserve_bytes(config.data))
+    return min(max(reserve_bytes, _MIN_WORKSPACE_BYTES), FULL_WORKSPACE_BYTES)
 
 
 def _handle_stop_signal(stop: asyncio.Event) -> None:
@@ -208,13 +224,15 @@ class RunningNode:
         self._server = server
         self._peer_server = peer_server
         self._read_executor = ThreadPoolExecutor(_READ_THREADS, thread_name_prefix="read")
-        self._state = ReplicatedState(data.path, identity.node_id)
+        watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
+        workspace_bytes = _compute_workspace_bytes(config)
+        # On a nearly full disk, no compaction may begin before the compactor has seen the tables.
+        files = StoreFileSystem(workspace_bytes, compactions_paused=watermark.free < 2 * watermark.reserve)
+        self._state = ReplicatedState(data.path, identity.node_id, files)
         self._state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
         self._removed: asyncio.Future[NodeRemoved] = asyncio.get_running_loop().create_future()
         self._damaged: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
-        reserve = compute_default_reserve_bytes(data.path) if config.disk_reserve is None else config.disk_reserve
-        watermark = Watermark(lambda: read_free_bytes(data.path), reserve)
         self._consensus = Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -228,12 +246,12 @@ class RunningNode:
                 tick_ms=config.tick,
                 heartbeat_ticks=config.heartbeat_ticks,
                 election_ticks=config.election_ticks,
-                accepts_append=watermark.accepts_append,
-                reserve_bytes=watermark.reserve,
+                accepts_append=watermark.admit_append,
+                get_reserve_bytes=watermark.get_transfer_threshold,
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,
                 on_fatal=partial(mark_rollback_and_exit, data.path),
-            ),
+            ).scale_log(workspace_bytes / FULL_WORKSPACE_BYTES),
         )
         gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=config.drain_grace)
         self._calls = ClientCalls(
@@ -264,10 +282,10 @@ class RunningNode:
             data=data,
             lease=self._get_lease_epoch_and_ownership,
             rate=worker_rate,
-            is_disk_full=lambda: watermark.full,
+            is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,
         )
-        self._state.may_verify = lambda: not watermark.full
+        self._state.may_verify = lambda: not watermark.nearly_exhausted
         self._serving_control = ServingControl(
             node_id=identity.node_id,
             gate=gate,
@@ -279,14 +297,19 @@ class RunningNode:
             set_health=self._set_health,
             on_lease=self._snapshots.handle_lease_change,
         )
+        ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
+        ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
+        self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
         self._free_space = FreeSpaceMonitor(
             node_id=identity.node_id,
             path=data.path,
             watermark=watermark,
+            compactor=self._compactor,
             consensus=self._consensus,
-            proposals=proposals,
             serving_control=self._serving_control,
+            count_dropped_databases=lambda: self._state.store.state.dropped_databases,
         )
+        proposals.admit_command = self._free_space.admit_command
         reads = ViewProvider(self._consensus, self._state)
         latencies = ClientLatencies(server.requests)
         self._node_service = NodeService(
@@ -316,6 +339,7 @@ class RunningNode:
             worker_rate=worker_rate,
             latencies=latencies,
             watermark=watermark,
+            compactor=self._compactor,
         )
         records = RecordsService(
             self._calls, reads, proposals, self._read_executor, latencies, scan_stall_s=config.scan_stall
@@ -391,6 +415,7 @@ class RunningNode:
             self._serving_control.run(),
             HeapTrimmer().run(),
             self._free_space.run(),
+            self._compactor.run(),
             self._verification.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),

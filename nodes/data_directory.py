@@ -46,6 +46,7 @@ _NODE_FILES = (
     "raft",
     "store",
     "checkpoints",
+    "ballast",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -64,6 +65,10 @@ class DataDirectory:
         self.raft = path / "raft"
         self.store = path / "store"
         self.checkpoints = path / "checkpoints"
+        # The checkpoints of state transfers.
+        self.outgoing_checkpoints = self.raft / "outgoing"
+        self.incoming_checkpoints = self.raft / "incoming"
+        self.ballast = path / "ballast"
         self._log_position_path = path / "log_position"
         self._lock_descriptor: int | None = None
 
@@ -151,6 +156,10 @@ class DataDirectory:
             return sorted(int(entry.name) for entry in self.checkpoints.iterdir() if entry.name.isdigit())
         except FileNotFoundError:
             return []
+
+    def list_checkpoint_directories(self) -> list[Path]:
+        """Return the checkpoints that share tables with the store: those for backups, and those for other nodes."""
+        return [path for parent in (self.checkpoints, self.outgoing_checkpoints) for path in parent.glob("[0-9a-f]*")]
 
     def remove_checkpoint(self, epoch: int) -> None:
         """Remove the checkpoint of an epoch, if it exists.

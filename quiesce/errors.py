@@ -10,6 +10,7 @@ import enum
 import errno
 import functools
 import inspect
+import shlex
 import string
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC
@@ -145,7 +146,7 @@ class QuiesceError(Exception):
 
 
 class _Message(string.Formatter):
-    """Fills the fields into a message. `{seconds:duration}` becomes `3 min 20 s`."""
+    """Fills the fields into a message. `{seconds:duration}` becomes `3 min 20 s`; `{path:shell}` is quoted."""
 
     def get_value(self, key: int | str, _args: Sequence[object], fields: Mapping[str, Any]) -> object:
         return fields.get(str(key), "unknown")
@@ -155,7 +156,7 @@ class _Message(string.Formatter):
             # Another program may have sent the error.
             with contextlib.suppress(ValueError, OverflowError):
                 return format_duration(float(str(value)))
-        return str(value)
+        return shlex.quote(str(value)) if form == "shell" else str(value)
 
 
 class NotApplied(QuiesceError, status=Status.FAILED_PRECONDITION):
@@ -189,8 +190,8 @@ class PlainTextRefused(NotApplied, status=Status.INVALID_ARGUMENT):
 
 
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
-    """User `{user}` lacks the right {right}. An administrator can change the roles of the user:
-    `quiesce users update {user} --role ROLE`.
+    """User `{user}` lacks the right {right}. An administrator can change the roles of the user: see
+    `quiesce users update --help`.
     """
 
 
@@ -215,7 +216,7 @@ class UnknownTokenId(NotApplied, status=Status.NOT_FOUND):
 
 
 class UserExists(NotApplied, status=Status.ALREADY_EXISTS):
-    """User `{user}` already exists. `quiesce users update` changes it."""
+    """User `{user}` already exists. To change it, see `quiesce users update --help`."""
 
 
 class AuditLogChanged(QuiesceError, status=Status.DATA_LOSS):
@@ -326,7 +327,8 @@ class OutcomeForgotten(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
     """This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was restored
-    from a snapshot or installed again.
+    from a snapshot or installed again. To use this cluster, restart the coordinator or program that expects the
+    other one.
     """
 
 
@@ -338,12 +340,12 @@ class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
 
 
 class UnknownContext(QuiesceError, status=Status.NOT_FOUND):
-    """There is no context `{context}`. The contexts are: {known}. `quiesce context add` adds one."""
+    """There is no context `{context}`. The contexts are: {known}. To add one, see `quiesce context add --help`."""
 
 
 class ContextOutdated(NotApplied, status=Status.FAILED_PRECONDITION):
     """Context `{context}` is for cluster {expected}, but cluster {actual} answers at {addresses}. Nothing was changed.
-    If this cluster is the right one, for example after a restore, run `quiesce context add {context}`.
+    If this cluster is the right one, for example after a restore, run `quiesce context add {context:shell}`.
     """
 
 
@@ -367,7 +369,9 @@ class DatabaseImporting(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 class UnknownClass(NotApplied, status=Status.NOT_FOUND):
-    """There is no class `{class_name}` in database `{database}`. `quiesce databases show {database}` lists them."""
+    """There is no class `{class_name}` in database `{database}`. `quiesce databases show {database:shell}` lists
+    them.
+    """
 
 
 class UnknownRecordCluster(NotApplied, status=Status.NOT_FOUND):
@@ -514,6 +518,12 @@ class RepositoryUnusable(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Repository {repository} cannot be used: {detail}."""
 
 
+class RepositoryStalled(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} has not answered for {seconds:duration}. Repair its mount or its server. If it answers
+    again and this error stays, restart the coordinator.
+    """
+
+
 class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
     """Repository {repository} does not exist: {detail}."""
 
@@ -570,8 +580,8 @@ class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):
-    """The coordinator cannot use repository {repository} now: {running} earlier calls to repositories have not ended.
-    Try again after {retry_ms} ms. If the error stays, check whether the file systems of the repositories respond.
+    """The coordinator cannot use repository {repository} now: {running} earlier calls to it have not ended.
+    Try again after {retry_ms} ms. If the error stays, check whether its file system responds.
     """
 
 
@@ -650,14 +660,14 @@ class FileExists(QuiesceError, status=Status.ALREADY_EXISTS):
 
 class DuplicateKeyInExport(DuplicateKey, status=Status.ALREADY_EXISTS):
     """{file} cannot be imported: two records have key {key} in the unique index `{index}`, {rid} and {other} (at byte
-    {byte}). Keys with two records: {count}. Nothing was imported. `quiesce import --dry-run` lists them. With
+    {byte}). Keys with two records: {count}. Nothing was imported. The option --dry-run lists them. With
     --on-error=skip, the import skips the later record.
     """
 
 
 class UnfitRecordInExport(InvalidDocument, status=Status.INVALID_ARGUMENT):
     """{file} cannot be imported: record {rid} at byte {byte} is not valid: {detail}. Invalid records: {count}. Nothing
-    was imported. `quiesce import --dry-run` lists them. With --on-error=skip, the import skips them.
+    was imported. The option --dry-run lists them. With --on-error=skip, the import skips them.
     """
 
 
@@ -718,7 +728,7 @@ class AddressInUse(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
 
 class DamagedLog(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     """The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted. Replace the
-    node: `quiesce nodes remove`, then `quiesce nodes add` with a new id and an empty directory.
+    node by one with a new id and an empty directory: see `quiesce nodes remove --help`, and docs/guide/membership.md.
     """
 
 
@@ -729,8 +739,8 @@ class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
 
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """The store in {path} is damaged: {detail}. Replace the node: `quiesce nodes remove`, then `quiesce nodes add` with
-    a new id and an empty directory.
+    """The store in {path} is damaged: {detail}. Replace the node by one with a new id and an empty directory: see
+    `quiesce nodes remove --help`, and docs/guide/membership.md.
     """
 
 
@@ -747,7 +757,11 @@ class DirectoryNotEmpty(QuiesceError, status=Status.FAILED_PRECONDITION, exit_co
 
 
 class WrongCertificate(QuiesceError, status=Status.PERMISSION_DENIED, scope=Scope.NODE):
-    """Node {node_id} has the certificate of `{name}`. Issue one with the name node-{node_id}: `quiesce certs issue`."""
+    """Node {node_id} has the certificate of `{name}`. Issue its own: `quiesce certs issue node-{node_id}`."""
+
+
+class WrongNode(QuiesceError, status=Status.FAILED_PRECONDITION, scope=Scope.NODE):
+    """Node {actual} answers at {address}, not node {expected}. Compare `members` in the configurations of the nodes."""
 
 
 class PeersUnreachable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.NODE):
@@ -761,33 +775,33 @@ class StoreClosed(NotApplied, status=Status.UNAVAILABLE, scope=Scope.NODE, retry
 
 
 class NodeRemoved(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
-    """Node {node_id} was removed from cluster {cluster_id}. To use the machine again, run `quiesce nodes add`, then
-    start a node with a new id and an empty data directory.
+    """Node {node_id} was removed from cluster {cluster_id}. To use the machine again, add a node with a new id and an
+    empty data directory: see `quiesce nodes add --help`.
     """
 
 
 class DiskFull(NotApplied, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE, retryable=True):
-    """Node {node_id} accepts no writes: the disk of {path} has {free} left, and {reserve} must stay free. The node
-    accepts writes again when there is enough free space.
+    """Node {node_id} accepts no writes: the disk of {path} has {free} left, and {reserve} must stay free. Drop a
+    database, or enlarge the disk. The node accepts writes again when there is enough free space.
     """
 
 
 class DiskOutOfSpace(DiskFailed, status=Status.RESOURCE_EXHAUSTED, scope=Scope.NODE):
-    """{operation} on {path} failed: {detail}. The node stops. After a restart, it waits until there is enough free
-    space.
+    """{operation} on {path} failed: {detail}. The node stops. At its next start, it removes its ballast file and its
+    checkpoints. If that is too little, it waits until there is enough free space.
     """
 
 
 class ClusterAlive(QuiesceError, status=Status.FAILED_PRECONDITION, scope=Scope.NODE):
     """Cluster {cluster_id} is running: node {node_id} at {address} has a leader, node {leader_id}. Salvage is not
-    needed. Start this node again, or replace it with `quiesce nodes remove` and `quiesce nodes add`.
+    needed. Start this node again, or replace it: see docs/guide/membership.md.
     """
 
 
 class DirectoryLost(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
     """{path} has no data of node {node_id}, but node {witness} reports that this node was a member of cluster
     {cluster_id}. Without its data, the node cannot take part under this id again. Start it with its original directory,
-    or replace it: `quiesce nodes remove {node_id}`, then `quiesce nodes add` with a new id.
+    or replace it: `quiesce nodes remove {node_id}`, then add a node with a new id.
     """
 
 
@@ -800,7 +814,7 @@ def build_disk_error(operation: str, path: object, error: OSError) -> DiskFailed
 class LogRolledBack(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     """The log of node {node_id} ends at entry {last}, but node {leader_id} reports that this node acknowledged entry
     {acknowledged}. The data directory was reset to an earlier state, or the disk lost synced data. The node cannot take
-    part any more. Replace it: `quiesce nodes remove {node_id}`, then `quiesce nodes add` with a new id.
+    part any more. Replace it: `quiesce nodes remove {node_id}`, then add a node with a new id.
     """
 
 
@@ -836,7 +850,7 @@ class UnknownPolicy(QuiesceError, status=Status.NOT_FOUND):
 
 
 class PolicyExists(QuiesceError, status=Status.ALREADY_EXISTS):
-    """Policy `{policy}` already exists. `quiesce policies update` changes it."""
+    """Policy `{policy}` already exists. To change it, see `quiesce policies update --help`."""
 
 
 # --- retention
@@ -844,7 +858,8 @@ class PolicyExists(QuiesceError, status=Status.ALREADY_EXISTS):
 
 class SnapshotPinned(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Snapshot `{snapshot_id}` in repository {repository} is pinned: {reason}. If it is no longer needed, run `quiesce
-    snapshots unpin {snapshot_id}`, which needs the right `purge`. The pin of a restore or a check ends with it.
+    snapshots unpin {snapshot_id} --repository {repository:shell}`, which needs the right `purge`. The pin of a restore
+    or a check ends with it.
     """
 
 
@@ -901,14 +916,13 @@ class ReplicaDiverged(QuiesceError, status=Status.DATA_LOSS):
 
 class ChecksumMismatch(QuiesceError, status=Status.DATA_LOSS):
     """Node {node_id} has read all its records, and they do not match its checksums: {detail}. It gives no snapshot. To
-    find the cause, stop the node and run `quiesce check {path}` on its machine. See docs/guide/verification.md.
+    find the cause, stop the node and run `quiesce check {path:shell}` on its machine. See docs/guide/verification.md.
     """
 
 
 class NodesDiverged(QuiesceError, status=Status.DATA_LOSS, exit_code=ExitCode.ATTENTION):
     """Snapshot {snapshot_id} is complete and published, but node {nodes} had different data from the majority at its
-    log position. Replace the node: add a new one with `quiesce nodes add`, then `quiesce nodes remove` this one. See
-    docs/guide/verification.md.
+    log position. Replace the node: add a new one, then remove this one. See docs/guide/verification.md.
     """
 
 

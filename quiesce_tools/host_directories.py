@@ -147,7 +147,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",
             "# For the first start. If the repository has snapshots of the cluster, a node without data waits for",
-            "# `quiesce restore`. These lines can stay.",
+            "# `quiesce restore latest`. These lines can stay.",
             *_format_toml_pairs(first_start),
             "",
         )
@@ -164,6 +164,11 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             *_format_toml_pairs({"cluster": plan.node_addresses, "repository": default_repository}),
             # Not a table: a key that is added at the end of the file would belong to it.
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
+            "",
+            "# Alarms: docs/guide/monitoring.md. Set them on all coordinators. Each value is a URL, or a file with it.",
+            '# webhook = "/etc/quiesce/webhook"',
+            "# This is called after each snapshot of the policy `nightly`. Its receiver notices if all hosts are down.",
+            '# heartbeats.nightly = "/etc/quiesce/heartbeat-nightly"',
             "",
         )
     )

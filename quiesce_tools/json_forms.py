@@ -1,27 +1,25 @@
-"""What both the commands and the status page show: backups and snapshots as JSON, and facts about nodes."""
+"""What both the commands and the status page show: backups and snapshots as JSON, and the health of the cluster."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
 from typing import Any
 
 from google.protobuf.message import Message
 
-from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
 from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
-from quiesce.v1.node_pb2 import ClusterLevel, Member, NodeStatus, RepositoryProtection
+from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_core.server.daemon_certificate import EXPIRY_WARNING_MS
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
     (
-        "acquired_ms", "at_ms", "certificate_expires_ms", "clock_ms", "created_ms", "delete_before_ms", "ended_ms",
-        "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms",
-        "started_ms", "time_ms", "verified_ms", "written_ms",
+        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "created_ms",
+        "delete_before_ms", "ended_ms", "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms",
+        "recorded_ms", "since_ms", "started_ms", "time_ms", "verified_ms", "written_ms",
     )
 )  # fmt: skip
 
@@ -115,30 +113,13 @@ def format_job_state(job: Job) -> str:
     return str(fields_to_json(job, "state")["state"])
 
 
-def is_certificate_expiring(status: NodeStatus, now_ms: int) -> bool:
-    """Return whether it is time to renew the certificate of a node. A node without TLS has none."""
-    return 0 < status.certificate_expires_ms < now_ms + EXPIRY_WARNING_MS
-
-
-def get_cluster_levels(
-    statuses: Iterable[tuple[Member, NodeStatus | QuiesceError]],
-) -> tuple[ClusterLevel, dict[int, int]]:
-    """Return the level of the cluster, and the level that each node supports. Version 0.1.0 reports neither."""
-    node_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
-    newest = max(node_statuses, key=lambda status: status.applied_index, default=NodeStatus())
-    level = newest.cluster_level if newest.HasField("cluster_level") else ClusterLevel(level=1)
-    return level, {status.node_id: status.supported_level or 1 for status in node_statuses}
-
-
-def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Iterable[int]) -> str:
-    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
-    if level.held:
-        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
-    highest = max(supported_levels.values(), default=0)
-    missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
-    if level.level >= highest or not missing:
-        return ""
-    return (
-        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
-        f"Missing: {', '.join(missing)}."
-    )
+def health_to_json(report: HealthReport) -> dict[str, Any]:
+    """Return the conditions of a cluster, and its coordinators, in their JSON form."""
+    names = "kind", "subject", "severity", "summary", "detail", "remedy", "command", "since_ms"
+    return {
+        **fields_to_json(report, "cluster_id", "cluster_name", "nodes", "last_success_ms"),
+        "coordinators": [
+            fields_to_json(coordinator, "address", "version", "leads", "answers") for coordinator in report.coordinators
+        ],
+        "conditions": [fields_to_json(condition, *names) for condition in report.conditions],
+    }

@@ -87,7 +87,7 @@ MIN_SCALED_BYTES = 10_000
 
 
 def format_error_row(error: type[QuiesceError]) -> str:
-    message = error.template().replace(":duration}", "}").replace("|", "\\|")
+    message = error.template().replace(":duration}", "}").replace(":shell}", "}").replace("|", "\\|")
     flags = ("yes" if flag else "" for flag in (issubclass(error, NotApplied), error.retryable))
     cells = (f"`{error.__name__}`", f"`{error.reason()}`", error.exit_code, error.status.name, *flags, message)
     return "| " + " | ".join(map(str, cells)) + " |"

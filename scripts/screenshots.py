@@ -33,8 +33,8 @@ def with_month(route: Route) -> None:
         {"date": day.isoformat(), "state": state, "runs": []} for day, state in zip(days, MONTH, strict=True)
     ]
     content["policies"] = [first]
-    for snapshot in content["snapshots"]:
-        snapshot["repository"] = "/backups"
+    newest = content["newest"]
+    content["restore_commands"][newest] = f"quiesce restore {newest} --repository /backups --data restored"
     route.fulfill(response=answer, body=json.dumps(content))
 
 

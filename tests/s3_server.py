@@ -71,6 +71,11 @@ class S3Server:
             )
         self._wait()
 
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the server. After SIGSTOP it hangs."""
+        assert self._process is not None
+        self._process.send_signal(number)
+
     def kill(self) -> None:
         """End the process at once."""
         if self._process is not None:

@@ -295,6 +295,8 @@ class BackupJobManager:
             return
         elif error is None:
             raise self._leadership.build_not_leading_error()
+        elif isinstance(error, WrongCluster):
+            raise error
         else:
             # The rest of the inner error would only repeat the address and the operation.
             detail = error.fields.get("detail", error.message())

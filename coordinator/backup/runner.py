@@ -48,6 +48,7 @@ from quiesce.errors import (
     LeaseInUse,
     OutcomeUnknown,
     QuiesceError,
+    RepositoryStalled,
     SnapshotWorkerFailed,
 )
 from quiesce.limits import MESSAGE_BYTES
@@ -405,6 +406,8 @@ class BackupRunner:
 
     async def _take_snapshot(self, effect: effects.TakeSnapshot) -> EffectResponse:
         job = self.job
+        if job.attempt > 1:
+            await self._check_repository_answers(effect.repository)
         pacer = Pacer(
             self._nodes,
             self._monitor or LatencyMonitor(self._nodes, job.voters),
@@ -442,6 +445,15 @@ class BackupRunner:
             )
         upload = replace(upload, replica_content_ids=replica_content_ids, clients=pacer.impact)
         return replace(upload, notes=await self._record_verification(upload, effect.node_id))
+
+    async def _check_repository_answers(self, location: str) -> None:
+        """Raise RepositoryStalled if a repository hangs. Another replica would wait as long, and delay all policies."""
+        timeout_s = self.job.timeouts.check_ms / 1000
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._repositories.check_writable(location, create=False)
+        except TimeoutError:
+            raise RepositoryStalled(repository=location, seconds=f"{timeout_s:g}") from None
 
     async def _record_verification(self, upload: effects.SnapshotUploaded, node_id: int) -> tuple[str, ...]:
         """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""

@@ -16,6 +16,7 @@ from coordinator.state.documents import StoredDocument, define_json_class
 from coordinator.state.runs import RunHistory, RunRecorder
 from quiesce.client import AsyncClient
 from quiesce.errors import DirectoryInUse, DrillRunning, QuiesceError, StaleVersion, Unavailable, UnknownRecord
+from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("drill")
@@ -63,6 +64,7 @@ class RestoreDrills:
         owner: str,
         check_is_leader: Callable[[], None],
     ) -> None:
+        self._client = client
         self._history = RunHistory(client, DRILLS, max_ended=MAX_HISTORY)
         self._repositories = repositories
         self._scratch = scratch
@@ -109,6 +111,8 @@ class RestoreDrills:
     async def start(self, repository: str, snapshot_id: str, *, drill_id: str = "", policy: str = "") -> RunningDrill:
         """Start a drill. The drills of policies have an id already, `drill_id`.
 
+        `latest` means the history of this cluster, if the repository has a snapshot of it.
+
         Raises:
             DuplicateKey: a drill with this id exists.
             DrillRunning: another drill runs, on this or another coordinator.
@@ -133,7 +137,8 @@ class RestoreDrills:
         try:
             if snapshot_id == LATEST:
                 # If `latest` cannot be resolved the request fails. That must not count as a failed drill.
-                snapshot_id = (await self._repositories.find_manifest(repository, LATEST)).snapshot_id
+                lineage = Lineage.from_member_list(await self._client.admin.members())
+                snapshot_id = (await self._repositories.find_latest_in_history(repository, lineage)).snapshot_id
             self._running = await self._create_drill(drill_id, repository, snapshot_id, policy)
         finally:
             self._starting_id = ""

@@ -163,6 +163,7 @@ class TemporaryCluster:
             node = await self._start_child_process(
                 *("node", "--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
                 *("--data", str(self._data_directory), "--disk-reserve", str(RESERVE_BYTES), "--log-format", "json"),
+                *("--disk-ballast", "0"),
             )
             exit_code = await self._wait_until_awaiting_restore(node)
             if exit_code is None:

@@ -1,1 +1,1 @@
-"""Reports the state of backups: metrics, the webhook, and missing snapshots. It never changes a repository."""
+"""Reports the state of backups: metrics, webhook, heartbeats, and missing snapshots. It never changes a repository."""

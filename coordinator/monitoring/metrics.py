@@ -1,4 +1,4 @@
-"""The metrics of a coordinator: policies, jobs, repositories, and nodes that differ from the majority."""
+"""The metrics of a coordinator: conditions, policies, jobs, repositories, and nodes that differ from the majority."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 
 from prometheus_client import Metric
 
 from coordinator.backup.model import BackupJob, JobOutcome, find_diverged_nodes
+from coordinator.health.conditions import Condition, Severity
+from coordinator.health.state import RepositorySpace
 from coordinator.repositories.access import BackgroundThreads
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from quiesce import __version__
@@ -25,13 +26,6 @@ from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 REFRESH_INTERVAL_S = 5.0
 REFRESH_TIMEOUT_S = 5.0
 _STATVFS_TIMEOUT_S = 1.0
-
-
-class RepositorySpace(NamedTuple):
-    """The bytes on the file system of a repository."""
-
-    free: int
-    total: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +49,19 @@ _COPY_METRICS: Sequence[tuple[str, str, Callable[[BackupPolicy, str], float]]] =
         lambda policy, repository: policy.get_copy_state(repository).failures,
     ),
 )
+
+
+def build_condition_metrics(conditions: Sequence[Condition]) -> list[Metric]:
+    """Return a series for each present condition, and their numbers."""
+    series = [((condition.kind, condition.subject, condition.severity), 1) for condition in conditions]
+    counts = [
+        ((severity,), sum(condition.severity is severity for condition in conditions))
+        for severity in (Severity.ERROR, Severity.WARNING)
+    ]
+    return [
+        build_gauge("condition", "1 for each condition of `quiesce status`.", series, ["kind", "subject", "severity"]),
+        build_gauge("conditions", "Number of conditions by severity.", counts, ["severity"]),
+    ]
 
 
 def build_policy_metrics(policies: Sequence[BackupPolicy], now_ms: int) -> list[Metric]:

@@ -7,6 +7,7 @@ leaves a note in the repository, whichever process and cluster it was. All other
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -134,17 +135,20 @@ class MissingSnapshotMonitor:
 
     def list_missing(self, location: str, present_ids: Collection[str]) -> list[SnapshotSummary]:
         """Return the missing snapshots of a repository, except `present_ids`, without asking the cluster."""
+        # With an address, a command would not ask the coordinator, and would need the repository's key.
+        name = next((name for name, address in self._repositories.items() if address == location), location)
         return [
-            SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, since_ms))
+            SnapshotSummary(id=snapshot_id, damage=_format_missing_message(snapshot_id, name, since_ms))
             for snapshot_id, since_ms in self._missing.get(location, {}).items()
             if snapshot_id not in present_ids
         ]
 
 
-def _format_missing_message(snapshot_id: str, since_ms: int) -> str:
+def _format_missing_message(snapshot_id: str, repository: str, since_ms: int) -> str:
+    command = shlex.join(["quiesce", "snapshots", "delete", snapshot_id, "--force", "--repository", repository])
     return (
-        f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back with "
-        f"`quiesce repository copy`, or accept the loss with `quiesce snapshots delete {snapshot_id} --force`"
+        f"it has been missing since {format_time(since_ms)}, and Quiesce has not deleted it. Copy it back (see "
+        f"`quiesce repository copy --help`), or accept the loss with `{command}`"
     )
 
 

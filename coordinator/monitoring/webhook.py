@@ -1,8 +1,7 @@
-"""Reports failed, missed and recovered backups and restore drills to a webhook.
+"""Reports the conditions of the cluster to a webhook. See docs/decisions/0104.
 
-Each policy stores what was last reported about it. So there is no queue that a restart could lose: while the receiver
-does not answer, the leading coordinator repeats the current state of each policy. `find_due_notice` decides what to
-report.
+Every coordinator does this, from its own memory, whether or not it leads or reaches the cluster. The cluster only helps
+to avoid duplicates: each coordinator stores there what it has reported.
 """
 
 from __future__ import annotations
@@ -10,175 +9,202 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit
 
 import msgspec
 import structlog
 
-from coordinator.repositories.access import BackgroundThreads
-from coordinator.schedule.policies import BackupPolicy, Notice, NoticeEvent, RunKind
-from coordinator.schedule.scheduler import PolicyStore, run_periodically
-from quiesce.errors import QuiesceError, UnknownPolicy
+from coordinator.backup.model import ClockReading
+from coordinator.health.conditions import BLINDING_KINDS, Condition
+from coordinator.health.monitor import HealthMonitor
+from coordinator.monitoring.alerts import Alert, AlertTracker, ConditionKey
+from coordinator.monitoring.receiver import AlarmReceiver
+from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
-from quiesce_core.daemon.http_post import post_json
 
 log = structlog.get_logger("webhook")
 
-CHECK_INTERVAL_S = 10.0
+_CHECK_INTERVAL_S = 3.0
+# A cluster that does not answer delays a report by this time at most.
+_SYNC_TIMEOUT_S = 3.0
+_STOP_TIMEOUT_S = 3.0
+# The leader gets this time to report a condition first.
+FOLLOWER_DELAY_MS = 15_000
+# If a log has not been written for this time, its coordinator has ended.
+ORPHANED_AFTER_MS = 30_000
 # The pause after a failed request. It doubles each time, up to the maximum.
-_PAUSE_S, _MAX_PAUSE_S = 10.0, 600.0
-# Seconds without an answer, or without any data.
-_RESPONSE_TIMEOUT_S = 10.0
-# A backup that is later than this counts as missed. The alert QuiesceBackupMissing uses the same time.
-MISSED_AFTER_MS = 6 * 3_600_000
-# Reports in one request. The next request follows at once.
-_MAX_REPORTS = 50
-
-
-def find_due_notice(policy: BackupPolicy, kind: RunKind, now_ms: int) -> Notice | None:
-    """Return what must be reported about the backups or drills of a policy. None: nothing new."""
-    runs = policy.get_runs(kind)
-    if runs is None:
-        return None
-    last_notice, failures, success_ms = runs.notice, runs.table.failures, runs.last_success_ms
-    is_firing = last_notice.event in (NoticeEvent.FAILED, NoticeEvent.MISSED)
-    since_ms = last_notice.since_ms if is_firing else now_ms
-    if is_firing and success_ms != last_notice.last_success_ms:
-        # If there is a new trouble already, it is reported after this.
-        return Notice(NoticeEvent.RECOVERED, since_ms, success_ms)
-    if failures > max(last_notice.failures, policy.get_schedule(kind).retry.attempts):
-        return Notice(NoticeEvent.FAILED, since_ms, success_ms, failures)
-    if not is_firing and policy.compute_overdue_ms(kind, now_ms) > MISSED_AFTER_MS:
-        return Notice(NoticeEvent.MISSED, since_ms, success_ms, failures)
-    return None
+_PAUSE_MS, _MAX_PAUSE_MS = 5_000, 60_000
+# Alerts in one request. The others follow with the next check.
+_MAX_ALERTS = 50
 
 
 @dataclass(frozen=True, slots=True)
-class WebhookReport:
-    """A notice about the backups or drills of a policy."""
+class AlertLog:
+    """The firing alerts of one coordinator. While it has any, it writes this document at each check."""
 
-    policy: BackupPolicy
-    kind: RunKind
-    notice: Notice
-
-    def mark_reported(self, policy: BackupPolicy) -> BackupPolicy:
-        """Return the policy after the report. It may have changed since."""
-        return policy.with_runs(self.kind, notice=self.notice)
-
-    @property
-    def text(self) -> str:
-        """The report as a sentence."""
-        name = self.policy.spec.name
-        if self.notice.event == NoticeEvent.RECOVERED:
-            return f"The {self.kind} of policy {name} has succeeded again"
-        if self.notice.event == NoticeEvent.MISSED:
-            return f"The {self.kind} of policy {name} has been due for more than {MISSED_AFTER_MS // 3_600_000} hours"
-        runs = self.policy.get_runs(self.kind)
-        return f"The {self.kind} of policy {name} has failed: {runs.last_error if runs else ''}"
+    coordinator: str
+    alerts: tuple[Alert, ...]
 
 
-def build_request_body(reports: Sequence[WebhookReport], cluster_id: str) -> dict[str, Any]:
-    """Return the body of a request: that of Prometheus' Alertmanager, and the field `text` for chat systems."""
-    alerts = [_build_alert(report, cluster_id) for report in reports]
+ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: alert_log.coordinator)
+
+
+class Webhook:
+    """Sends the reports of one coordinator. It outlives a cluster that is replaced, and reports the end of that outage.
+
+    Args:
+        url: the address, which may contain a secret.
+        coordinator: the unique name of this coordinator. It stays the same after a restart.
+        clock: returns the time.
+    """
+
+    def __init__(self, url: str, *, coordinator: str, clock: Callable[[], ClockReading]) -> None:
+        self._receiver = AlarmReceiver(url)
+        self._coordinator = coordinator
+        self._clock = clock
+        self._tracker = AlertTracker(coordinator)
+        self._has_loaded_own_log = False
+        self._peer_alerts: list[Alert] = []
+        # When each version of a peer's log was first seen, in monotonic milliseconds.
+        self._peer_writes_ms: dict[tuple[str, int], int] = {}
+        self._pause_ms = _PAUSE_MS
+        self._retry_at_ms = 0
+
+    async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
+        """Send reports until cancelled."""
+        await monitor.refreshed.wait()
+        while True:
+            await self.report_conditions(monitor.conditions, client, is_leader=is_leader())
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:
+        """Send what is new about the current conditions. No failure of the cluster or the receiver is raised."""
+        is_synced = await self._try_sync_logs(client)
+        now = self._clock()
+        alerts = self._tracker.find_due_alerts(
+            conditions,
+            now,
+            cluster_id=client.cluster_id or "",
+            peer_alerts=self._peer_alerts,
+            delay_ms=FOLLOWER_DELAY_MS if is_synced and not is_leader else 0,
+        )[:_MAX_ALERTS]
+        if now.mono_ms < self._retry_at_ms:
+            return
+        # First remove the ended alerts from the log. If this process died in between, its successor would believe that
+        # the receiver still has them, and would be silent when the condition returns.
+        ended_keys = {alert.condition.key for alert in alerts if alert.is_resolved}
+        if ended_keys and not await self._try_sync_logs(client, ended_keys):
+            alerts = [alert for alert in alerts if not alert.is_resolved]
+        if not alerts:
+            return
+        is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
+        body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
+        try:
+            await self._receiver.send(msgspec.json.encode(body))
+        except OSError as error:
+            log.warning("report to the webhook failed", host=self._receiver.host, alerts=len(alerts), error=str(error))
+            self._retry_at_ms = self._clock().mono_ms + self._pause_ms
+            self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
+            return
+        log.info("reported to the webhook", host=self._receiver.host, text=body["text"])
+        self._pause_ms = _PAUSE_MS
+        self._tracker.mark_sent(alerts)
+        await self._try_sync_logs(client)
+
+    async def report_stop(self) -> None:
+        """Report the end of `wrong-cluster`. Its remedy is a restart, and no cluster has stored the alert."""
+        if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
+            body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
+            with contextlib.suppress(OSError):
+                await asyncio.wait_for(self._receiver.send(msgspec.json.encode(body)), _STOP_TIMEOUT_S)
+
+    async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
+        """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""
+        try:
+            async with asyncio.timeout(_SYNC_TIMEOUT_S):
+                await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
+        except (QuiesceError, TimeoutError):
+            # The others cannot write either, so their silence means nothing.
+            self._peer_writes_ms.clear()
+            return False
+        return True
+
+    async def _sync_logs(self, store: DocumentStore[AlertLog], ended_keys: Collection[ConditionKey]) -> None:
+        entries = {entry.value.coordinator: entry for entry in await store.load_all()}
+        own_entry = entries.pop(self._coordinator, None)
+        if own_entry is not None and not self._has_loaded_own_log:
+            self._tracker.adopt_alerts(own_entry.value.alerts)
+        self._has_loaded_own_log = True
+        self._peer_alerts = [alert for entry in entries.values() for alert in entry.value.alerts]
+        for entry in self._find_orphaned_logs(list(entries.values())):
+            # Only one coordinator can remove it.
+            await store.remove(entry)
+            self._tracker.adopt_alerts(entry.value.alerts)
+        alerts = tuple(alert for alert in self._tracker.firing_alerts if alert.condition.key not in ended_keys)
+        own_log = AlertLog(self._coordinator, alerts)
+        if own_entry is not None:
+            await (store.compare_and_set(own_entry, own_log) if own_log.alerts else store.remove(own_entry))
+        elif own_log.alerts:
+            await store.ensure_class()
+            await store.create(own_log)
+
+    def _find_orphaned_logs(self, entries: Sequence[StoredDocument[AlertLog]]) -> list[StoredDocument[AlertLog]]:
+        now_ms = self._clock().mono_ms
+        versions = {(str(entry.rid), entry.version): entry for entry in entries}
+        self._peer_writes_ms = {version: self._peer_writes_ms.get(version, now_ms) for version in versions}
+        return [
+            entry for version, entry in versions.items() if now_ms - self._peer_writes_ms[version] >= ORPHANED_AFTER_MS
+        ]
+
+
+def build_request_body(alerts: Sequence[Alert], cluster_id: str, coordinator: str, *, is_blind: bool) -> dict[str, Any]:
+    """Return the body of a request: that of Prometheus' Alertmanager, and the field `text` for chat systems.
+
+    With `is_blind`, the text says that the coordinator does not know the current state.
+    """
+    heading = f"Quiesce coordinator {coordinator}" + (", from what it last saw:" if is_blind else ":")
     return {
         "version": "4",
         "receiver": "quiesce",
         "groupKey": cluster_id,
-        "status": "firing" if any(alert["status"] == "firing" for alert in alerts) else "resolved",
-        "text": "\n".join(report.text for report in reports),
+        "status": "resolved" if all(alert.is_resolved for alert in alerts) else "firing",
+        "text": "\n".join([heading, *map(_format_alert, alerts)]),
         "truncatedAlerts": 0,
         "externalURL": "",
         "groupLabels": {"cluster": cluster_id},
         "commonLabels": {"cluster": cluster_id},
-        "commonAnnotations": {},
-        "alerts": alerts,
+        "commonAnnotations": {"coordinator": coordinator},
+        "alerts": [_build_alert_json(alert) for alert in alerts],
     }
 
 
-def _build_alert(report: WebhookReport, cluster_id: str) -> dict[str, Any]:
-    notice, kind = report.notice, report.kind
-    # A receiver finds the alert that has ended by its labels, so they do not depend on the event.
-    labels = {
-        "alertname": "QuiesceBackup" if kind is RunKind.BACKUP else "QuiesceDrill",
-        "cluster": cluster_id,
-        "policy": report.policy.spec.name,
-        "severity": "page",
-    }
-    resolved = notice.event == NoticeEvent.RECOVERED
+def _format_alert(alert: Alert) -> str:
+    condition = alert.condition
+    if alert.is_resolved:
+        return f"Resolved: {condition.summary}"
+    detail = condition.detail and f"{condition.detail.rstrip('.')}."
+    sentences = (condition.summary, detail, condition.remedy, condition.command and f"`{condition.command}`")
+    return f"{condition.severity.capitalize()}: {' '.join(filter(None, sentences))}"
+
+
+def _build_alert_json(alert: Alert) -> dict[str, Any]:
+    condition = alert.condition
     return {
-        "status": "resolved" if resolved else "firing",
-        "labels": labels,
-        "annotations": {"event": notice.event, "summary": report.text},
-        "startsAt": format_rfc3339(notice.since_ms),
-        "endsAt": format_rfc3339(notice.last_success_ms) if resolved else "0001-01-01T00:00:00Z",
+        "status": "resolved" if alert.is_resolved else "firing",
+        "labels": alert.labels | {"severity": condition.severity},
+        "annotations": {
+            "summary": condition.summary,
+            "detail": condition.detail,
+            "remedy": condition.remedy,
+            "command": condition.command,
+        },
+        "startsAt": format_rfc3339(alert.started_ms),
+        "endsAt": format_rfc3339(alert.sent_ms) if alert.is_resolved else "0001-01-01T00:00:00Z",
         "generatorURL": "",
-        "fingerprint": hashlib.sha256(msgspec.json.encode(labels)).hexdigest()[:16],
+        # Without the severity, which may change.
+        "fingerprint": hashlib.sha256(msgspec.json.encode(alert.labels, order="sorted")).hexdigest()[:16],
     }
-
-
-class Webhook:
-    """Sends the reports. Only the leading coordinator runs it.
-
-    Args:
-        url: the address, which may contain a secret.
-        policies: the policies of the cluster.
-        cluster_id: returns the cluster's id, or None before the cluster was reached.
-        clock: returns Unix milliseconds.
-    """
-
-    def __init__(
-        self, url: str, *, policies: PolicyStore, cluster_id: Callable[[], str | None], clock: Callable[[], int]
-    ) -> None:
-        self._url = url
-        # Without the path, which contains the secret.
-        self._host = urlsplit(url).hostname
-        self._policies = policies
-        self._cluster_id = cluster_id
-        self._clock = clock
-        # At most one request at a time, even if the receiver sends its answer byte by byte.
-        self._threads = BackgroundThreads(1)
-        self._pause_s = _PAUSE_S
-
-    async def send_due_reports(self) -> float:
-        """Send the reports that are due. Return the seconds until the next check.
-
-        Raises:
-            QuiesceError: the cluster does not answer.
-        """
-        now_ms = self._clock()
-        reports = [
-            WebhookReport(entry.value, kind, notice)
-            for entry in await self._policies.list_policies()
-            for kind in RunKind
-            if (notice := find_due_notice(entry.value, kind, now_ms)) is not None
-        ]
-        if not reports:
-            return CHECK_INTERVAL_S
-        batch = reports[:_MAX_REPORTS]
-        body = msgspec.json.encode(build_request_body(batch, self._cluster_id() or ""))
-        try:
-            await self._threads.run("webhook", lambda: post_json(self._url, body, timeout_s=_RESPONSE_TIMEOUT_S))
-            for report in batch:
-                log.info("reported to the webhook", host=self._host, text=report.text)
-                with contextlib.suppress(UnknownPolicy):
-                    await self._policies.update_policy(report.policy.spec.name, report.mark_reported)
-        except (OSError, QuiesceError) as error:
-            log.warning("report to the webhook failed", host=self._host, reports=len(reports), error=str(error))
-            pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _MAX_PAUSE_S)
-            return pause_s
-        self._pause_s = _PAUSE_S
-        return 0 if len(reports) > len(batch) else CHECK_INTERVAL_S
-
-    async def run(self, ready: asyncio.Event) -> None:
-        """Send reports until cancelled."""
-        await ready.wait()
-        await run_periodically(
-            self.send_due_reports, asyncio.Event(), retry_s=CHECK_INTERVAL_S, on_error=_log_report_failure
-        )
-
-
-def _log_report_failure(error: QuiesceError) -> None:
-    log.warning("nothing can be reported to the webhook", error=error.message())

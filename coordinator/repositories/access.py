@@ -1,4 +1,7 @@
-"""The coordinator's access to repositories. Each call runs in its own thread, because file systems may hang."""
+"""The coordinator's access to repositories. Each call runs in its own thread, because file systems may hang.
+
+Each repository has its own threads and deadlines. So a repository that hangs fails alone, as with any other error.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,8 @@ import asyncio
 import contextlib
 import shlex
 import threading
+import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,7 +25,7 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryBusy,
     RepositoryMissing,
-    RepositoryUnusable,
+    RepositoryStalled,
     UnknownRepository,
 )
 from quiesce.rpc.tls import read_file
@@ -38,10 +43,17 @@ from quiesce_core.repository.protection import (
 )
 from quiesce_core.repository.recovery_kit import check_receipts
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.summary import DrillRecord, put_drill_record, summarise_all_snapshots, summarise_snapshots
+from quiesce_core.repository.summary import (
+    DrillRecord,
+    measure_stored_bytes,
+    put_drill_record,
+    summarise_all_snapshots,
+    summarise_snapshots,
+)
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.history import Lineage, build_exact_selector, find_latest_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument
 
 log = structlog.get_logger()
@@ -49,10 +61,14 @@ log = structlog.get_logger()
 # A file system that hangs must not block an unlimited number of threads.
 MAX_THREADS = 16
 _RETRY_MS = 1_000
-# An answer that is only a warning is not worth a longer wait.
-_LOCK_DAYS_TIMEOUT_S = 5.0
-# `quiesce doctor` waits five seconds for the status of all repositories.
-_STATUS_TIMEOUT_S = 3.0
+_STALL_POLL_S = 1.0
+# A repository that takes longer to open counts as stalled. The first step of a backup has the same limit.
+_PROBE_TIMEOUT_S = 15.0
+# After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
+_PROBE_WAIT_S = 3.0
+# An answer that is only a warning is not worth a longer wait. Clients wait ten seconds for the whole call.
+_LOCK_DAYS_TIMEOUT_S = 6.0
+_MEASURE_TIMEOUT_S = 10.0
 
 
 class BackgroundThreads:
@@ -96,23 +112,56 @@ class BackgroundThreads:
         return await future
 
 
-class RepositoryThreads(BackgroundThreads):
-    """Threads for calls to repositories. They open only the repositories that the cluster remembers."""
+class RepositoryThreads:
+    """`MAX_THREADS` threads for each repository. They open only the repositories that the cluster remembers."""
 
     def __init__(self, known_repositories: KnownRepositories) -> None:
-        super().__init__()
         self.known_repositories = known_repositories
+        self._stalls = known_repositories.stalls
+        self._threads = defaultdict[str, BackgroundThreads](BackgroundThreads)
 
-    async def run_with_repository(self, location: str, call: Callable[[Repository], Result]) -> Result:
+    async def run(self, location: str, call: Callable[[], Result], *, source: str = "") -> Result:
+        """Return the result of a call that uses the repository at `location`, and perhaps reads the one at `source`.
+
+        Raises:
+            RepositoryStalled: a repository hangs. The call continues if the repository answers again.
+            RepositoryBusy: too many earlier calls to this repository are still running.
+        """
+        started_s, suspects = time.monotonic(), list[str]()
+        task = asyncio.ensure_future(self._threads[location].run(location, call))
+        try:
+            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._stalls.timeout_s)))[0]:
+                # Older operations do not count: they may hang for ever on a mount that was replaced.
+                stalled = [address for address in (location, source) if self._stalls.is_stalled(address, started_s)]
+                # Look twice, because all deadlines have passed after this process was suspended.
+                if stalled and stalled == suspects:
+                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._stalls.timeout_s:g}")
+                suspects = stalled
+            if isinstance(task.exception(), RepositoryBusy):
+                self.check_not_stalled(location)
+            return task.result()
+        finally:
+            task.cancel()
+
+    def check_not_stalled(self, location: str) -> None:
+        """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
+        if self._stalls.is_stalled(location):
+            raise RepositoryStalled(repository=location, seconds=f"{self._stalls.timeout_s:g}")
+
+    async def run_with_repository(
+        self, location: str, call: Callable[[Repository], Result], *, source: str = ""
+    ) -> Result:
         """Call `call` with the repository at a location, and return its result.
 
         Raises:
             RepositoryChanged: it is not the repository that the cluster remembers.
-            RepositoryBusy: as in `run`.
+            RepositoryStalled, RepositoryBusy: as in `run`.
         """
         await self.known_repositories.refresh()
         expected = self.known_repositories.get_expected_protection(location)
-        return await self.run(location, lambda: call(self.known_repositories.open_repository(location, expected)))
+        return await self.run(
+            location, lambda: call(self.known_repositories.open_repository(location, expected)), source=source
+        )
 
 
 Result = TypeVar("Result")
@@ -127,6 +176,13 @@ class SnapshotOrigin(NamedTuple):
     taken_ms: int = 0
     # The fields of the manifest that say to which history it belongs.
     history: Mapping[str, object] = {}
+
+
+class _Inspection(NamedTuple):
+    """The protection of a repository, and whether its recovery kits are current."""
+
+    protection: Protection
+    kits: snapshot_pb2.KitReceipts
 
 
 class Repositories:
@@ -146,10 +202,13 @@ class Repositories:
         self.known_repositories = threads.known_repositories
         self._open_repository = threads.known_repositories.open_repository
         # Many slow calls of clients must not make a backup fail. So backups have threads of their own.
-        self._backup_threads = BackgroundThreads()
+        self._backup_threads = RepositoryThreads(self.known_repositories)
         self._load_policies = load_policies
-        # A configuration may have more repositories than there are threads.
-        self._status_slots = asyncio.Semaphore(MAX_THREADS // 2)
+        # Monitors ask all the time. If a repository hangs, their calls must not take its other threads.
+        self._status_threads = RepositoryThreads(self.known_repositories)
+        self._running_probes: set[asyncio.Task[_Inspection | QuiesceError]] = set()
+        # By location: the result of the probe that has ended last.
+        self._probe_results: dict[str, _Inspection | QuiesceError] = {}
         # Called after an administrator has accepted a repository.
         self.on_accepted: Callable[[], None] = lambda: None
         # Returns the certificate authorities that the cluster trusts, for the manifests.
@@ -188,13 +247,10 @@ class Repositories:
         """
         expected = self.known_repositories.get_expected_protection(location)
         status = snapshot_pb2.RepositoryStatus(name=name, address=location, expected=expected.to_message())
+        status.address_with_profile = self.known_repositories.add_profile(location)
         try:
             try:
-                async with self._status_slots, asyncio.timeout(_STATUS_TIMEOUT_S):
-                    actual, kits = await self._threads.run(location, lambda: self._inspect_repository(location))
-            except TimeoutError:
-                detail = f"it did not answer within {_STATUS_TIMEOUT_S:g} s"
-                raise RepositoryUnusable(repository=location, detail=detail) from None
+                actual, kits = await self._probe_repository(location)
             except RepositoryMissing:
                 if expected.id:
                     raise build_lost_repository_error(self.known_repositories.add_profile(location), expected) from None
@@ -215,11 +271,48 @@ class Repositories:
             status.error_fields.update(error.fields)
         return status
 
-    def _inspect_repository(self, location: str) -> tuple[Protection, snapshot_pb2.KitReceipts]:
-        """Return the protection of a repository, and whether its recovery kits are current."""
+    async def add_stored_bytes(self, status: snapshot_pb2.RepositoryStatus) -> None:
+        """Set the size in the status of a repository, unless the listing fails or takes too long."""
+        with contextlib.suppress(TimeoutError, QuiesceError):
+            async with asyncio.timeout(_MEASURE_TIMEOUT_S):
+                status.stored_bytes = await self._threads.run_with_repository(status.address, measure_stored_bytes)
+
+    async def _probe_repository(self, location: str) -> _Inspection:
+        """Inspect a repository. If that is slow, it continues, and the previous result counts meanwhile.
+
+        So a distant repository or a busy machine causes no alarm, and a repository that hangs delays no answer.
+
+        Raises:
+            RepositoryStalled, and the errors of opening a repository.
+        """
+
+        async def run_probe() -> _Inspection | QuiesceError:
+            result: _Inspection | QuiesceError
+            try:
+                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                    result = await self._status_threads.run(location, lambda: self._inspect_repository(location))
+            except (TimeoutError, RepositoryBusy):
+                result = RepositoryStalled(repository=location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+            except QuiesceError as error:
+                result = error
+            self._probe_results[location] = result
+            return result
+
+        # Reads may work while writes hang.
+        self._status_threads.check_not_stalled(location)
+        probe = asyncio.create_task(run_probe())
+        self._running_probes.add(probe)
+        probe.add_done_callback(self._running_probes.discard)
+        await asyncio.wait([probe], timeout=_PROBE_WAIT_S if location in self._probe_results else None)
+        result = probe.result() if probe.done() else self._probe_results[location]
+        if isinstance(result, QuiesceError):
+            raise result
+        return result
+
+    def _inspect_repository(self, location: str) -> _Inspection:
         repository, certificate = self._open_repository(location, ANY_PROTECTION), get_process_certificate()
         trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
-        return repository.protection, check_receipts(repository, location, trusted_certificates)
+        return _Inspection(repository.protection, check_receipts(repository, location, trusted_certificates))
 
     async def accept_repository(self, location: str, actual: Protection) -> None:
         """Make the cluster remember the repository that is at an address now.
@@ -325,19 +418,37 @@ class Repositories:
             location, lambda repository: repository.find_snapshot(snapshot_id)
         )
 
+    async def find_latest_in_history(self, location: str, lineage: Lineage) -> Manifest:
+        """Return the newest snapshot of all databases of a cluster, or else of its nearest ancestor that has one.
+
+        If the repository has none of them, return `latest` as `Repository.find_snapshot` does, with its errors.
+        """
+
+        def find_latest(repository: Repository) -> Manifest:
+            manifests = repository.list_snapshots()
+            history = [manifest for manifest in manifests if lineage.includes(manifest)]
+            cluster_ids = {manifest.cluster_id for manifest in history if manifest.complete}
+            for cluster_id in (lineage.cluster_id, *(ancestor.cluster_id for ancestor in lineage.ancestors)):
+                if cluster_id in cluster_ids:
+                    return find_latest_snapshot(history, build_exact_selector(history, cluster_id), location)
+            return find_latest_snapshot(manifests, "", location)
+
+        return await self._threads.run_with_repository(location, find_latest)
+
     async def read_protection(self, location: str) -> RepositoryProtection:
         """Check a repository, and return its protection. A node that restores from it must find the same."""
         return await self._threads.run_with_repository(location, lambda repository: repository.protection.to_message())
 
     async def read_lock_days(self, location: str) -> int:
-        """Return for how many days a repository locks its snapshots. 0: for none, or it cannot be read now."""
+        """Return for how many days a repository locks its snapshots; 0: for none.
+
+        If the repository does not answer, this is the value that the cluster remembers.
+        """
         try:
             async with asyncio.timeout(_LOCK_DAYS_TIMEOUT_S):
-                return await self._threads.run_with_repository(
-                    location, lambda repository: repository.locking.days if repository.locking else 0
-                )
+                return (await self._probe_repository(location)).protection.lock_days
         except (QuiesceError, TimeoutError):
-            return 0
+            return self.known_repositories.get_expected_protection(location).lock_days
 
     async def put_drill_record(self, location: str, record: DrillRecord) -> None:
         """Store the record of a drill beside its snapshot.
@@ -370,29 +481,32 @@ class Repositories:
         Raises:
             UnknownSnapshot, SnapshotBeingRemoved: it cannot be protected.
         """
-        pin = contextlib.ExitStack()
-        pin_task = asyncio.ensure_future(
-            self._threads.run_with_repository(
-                location,
-                lambda repository: pin.enter_context(
-                    pin_while_reading(repository, snapshot_id, reason, on_pin_failure=_warn_unpinned)
-                ),
-            )
-        )
+        pin, lock, released = contextlib.ExitStack(), threading.Lock(), threading.Event()
+
+        def acquire_pin(repository: Repository) -> None:
+            with lock:
+                if not released.is_set():
+                    pin.enter_context(pin_while_reading(repository, snapshot_id, reason, on_pin_failure=_warn_unpinned))
+
+        def release_pin() -> None:
+            released.set()
+            with lock:
+                pin.close()
+
         try:
-            await asyncio.shield(pin_task)
-        except asyncio.CancelledError:
-            # The thread will still create the pin, so remove it afterwards.
-            pin_task.add_done_callback(lambda _: threading.Thread(target=pin.close, daemon=True).start())
+            await self._threads.run_with_repository(location, acquire_pin)
+        except BaseException:
+            # After a cancellation or a stall, the other thread may still create the pin.
+            threading.Thread(target=release_pin, daemon=True).start()
             raise
         try:
             yield
         finally:
             try:
-                await self._threads.run(location, pin.close)
-            except RepositoryBusy:
+                await self._threads.run(location, release_pin)
+            except (RepositoryBusy, RepositoryStalled):
                 # The pin must not stay because of other calls.
-                threading.Thread(target=pin.close, daemon=True).start()
+                threading.Thread(target=release_pin, daemon=True).start()
 
 
 def decode_draft(draft: bytes) -> Manifest:

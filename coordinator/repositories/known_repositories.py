@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
+from functools import partial
 
 import msgspec
 import structlog
 
+from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce.client import AsyncClient
 from quiesce.errors import DuplicateKey, QuiesceError, StaleVersion
@@ -54,8 +56,13 @@ class KnownRepositories:
     """Reads and changes what the cluster remembers. The other arguments are those of `CoordinatorConfig`."""
 
     def __init__(
-        self, client: AsyncClient, repositories: Mapping[str, str], profiled_addresses: Mapping[str, str] | None = None
+        self,
+        client: AsyncClient,
+        repositories: Mapping[str, str],
+        profiled_addresses: Mapping[str, str] | None = None,
+        stall_s: float = 120.0,
     ) -> None:
+        self.stalls = StallDetector(stall_s)
         self.configured = repositories
         self._profiled_addresses = profiled_addresses or {}
         self._store = DocumentStore(client, _DOCUMENTS)
@@ -110,7 +117,9 @@ class KnownRepositories:
             UnsupportedAddress: its address has another meaning on other machines.
             QuiesceError: as in `quiesce_core.repository.open_repository`.
         """
-        return open_repository(resolve_shared_repository(self.add_profile(location)), create=create, expected=expected)
+        address = resolve_shared_repository(self.add_profile(location))
+        wrap_store = partial(TrackedStore, self.stalls, location)
+        return open_repository(address, create=create, expected=expected, wrap_store=wrap_store)
 
     def is_accepted(self, location: str) -> bool:
         """Return whether an administrator has accepted the protection of a repository."""

@@ -12,7 +12,7 @@ import dataclasses
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import structlog
 
@@ -21,7 +21,13 @@ from coordinator.repositories.access import RepositoryThreads
 from coordinator.retention.planning import RetentionCandidate, SnapshotDecision, plan_retention
 from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKind
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
-from quiesce.errors import QuiesceError, RepositoryMissing, UnknownRepository, wrap_errors_after_change
+from quiesce.errors import (
+    QuiesceError,
+    RepositoryMissing,
+    RepositoryStalled,
+    UnknownRepository,
+    wrap_errors_after_change,
+)
 from quiesce.text import DAY_MS
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
@@ -175,6 +181,16 @@ class PruneResult:
     refused: dict[str, str]
 
 
+class RetentionRoute(NamedTuple):
+    """The address of a repository to prune, and that of the first repository of its policies, which has the pins.
+
+    The retention of a route depends on no other repository.
+    """
+
+    primary: str
+    location: str
+
+
 class Pruner:
     """Removes snapshots that no rule keeps, and objects that no snapshot needs.
 
@@ -213,6 +229,8 @@ class Pruner:
         self._default_repository = default_repository
         self.grace_ms = grace_ms
         self._collected_at_ms: dict[str, int] = {}
+        # By policy and repository: when the rules were last applied there, and the policy at that time.
+        self._applied: dict[str, dict[str, tuple[int, BackupPolicy]]] = {}
         self._wake_event = asyncio.Event()
 
     def wake(self) -> None:
@@ -220,45 +238,72 @@ class Pruner:
         self._wake_event.set()
 
     async def run(self, ready: asyncio.Event) -> None:
-        """Check the policies regularly until cancelled."""
+        """Check the policies regularly until cancelled. A repository that hangs does not delay the others."""
         await ready.wait()
-        await run_periodically(
-            self.run_due_retention, self._wake_event, retry_s=CHECK_INTERVAL_S, on_error=_log_retention_failure
-        )
+        # Each route has a loop, which works once whenever its event is set.
+        wake_events: dict[RetentionRoute, asyncio.Event] = {}
 
-    async def run_due_retention(self) -> float:
-        """Apply all rules that are due. Return the seconds until the next check.
+        async def run_route(route: RetentionRoute) -> None:
+            while await wake_events[route].wait():
+                wake_events[route].clear()
+                try:
+                    await self.run_due_retention(route)
+                except QuiesceError as error:
+                    _log_retention_failure(error)
 
-        A repository that fails does not affect the others.
+        async def wake_routes() -> float:
+            for route in await self.list_routes():
+                if route not in wake_events:
+                    wake_events[route] = asyncio.Event()
+                    group.create_task(run_route(route))
+                wake_events[route].set()
+            return CHECK_INTERVAL_S
+
+        async with asyncio.TaskGroup() as group:
+            await run_periodically(
+                wake_routes, self._wake_event, retry_s=CHECK_INTERVAL_S, on_error=_log_retention_failure
+            )
+
+    async def list_routes(self) -> set[RetentionRoute]:
+        """Return where retention has work. Raises QuiesceError if the cluster does not answer."""
+        default = self._default_repository
+        routes = {RetentionRoute(default, default)} if default else set()
+        for entry in await self._policies.list_policies():
+            # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
+            if not entry.value.paused:
+                routes.update(self._find_route(entry.value, name) for name in entry.value.retention_repositories)
+        return routes
+
+    def _find_route(self, policy: BackupPolicy, repository: str) -> RetentionRoute:
+        try:
+            return RetentionRoute(self._locate(policy.spec.repository_names[0]), self._locate(repository))
+        except UnknownRepository:
+            # The loop of this route records the error in the policy.
+            return RetentionRoute("", "")
+
+    async def run_due_retention(self, route: RetentionRoute) -> None:
+        """Apply the rules that are due in one repository, and collect its garbage once a day.
 
         Raises:
             QuiesceError: the cluster does not answer.
         """
-        locations = {self._default_repository} if self._default_repository else set()
         for entry in await self._policies.list_policies():
             policy = entry.value
-            if policy.paused:
-                # In a restored cluster, the repositories of a paused policy may belong to the original cluster.
-                continue
-            for repository in policy.retention_repositories:
-                with contextlib.suppress(QuiesceError):
-                    locations.add(self._locate(repository))
-            if policy.is_retention_due(self._clock()):
+            names = [name for name in policy.retention_repositories if self._find_route(policy, name) == route]
+            if names and policy.is_retention_due(self._clock()):
                 try:
-                    await self.apply_retention(policy.spec.name)
+                    await self.apply_retention(policy.spec.name, names)
                 except QuiesceError as error:
                     if isinstance(error, RepositoryMissing) and not policy.backups.last_success_ms:
                         continue  # the first backup creates it
                     log.warning("retention failed", policy=policy.spec.name, error=error.message())
                     await self._add_policy_events(policy.spec.name, [f"retention failed: {error.message()}"])
-        for location in sorted(locations):
-            # This is also true if the clock was set back.
-            if not 0 <= self._clock() - self._collected_at_ms.get(location, -DAY_MS) < DAY_MS:
-                try:
-                    await self.collect_garbage(location)
-                except QuiesceError as error:
-                    log.warning("removal of unused objects failed", repository=location, error=error.message())
-        return CHECK_INTERVAL_S
+        # This is also true if the clock was set back.
+        if route.location and not 0 <= self._clock() - self._collected_at_ms.get(route.location, -DAY_MS) < DAY_MS:
+            try:
+                await self.collect_garbage(route.location)
+            except QuiesceError as error:
+                log.warning("removal of unused objects failed", repository=route.location, error=error.message())
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[SnapshotDecision]:
         """Return what the rules of a policy decide now, for all its repositories. Raises UnknownPolicy.
@@ -321,16 +366,16 @@ class Pruner:
         """
         try:
             async with asyncio.timeout(_COPY_PINS_TIMEOUT_S):
-                for target in sorted(
-                    {target for source, target in await self.list_copy_routes() if source == location}
-                ):
-                    await self._copy_pins_to_target(location, target)
+                targets = {target for source, target in await self.list_copy_routes() if source == location}
+                await asyncio.gather(*(self._copy_pins_to_target(location, target) for target in targets))
         except (QuiesceError, TimeoutError) as error:
             log.warning("pins are not copied yet", repository=location, error=repr(error))
 
     async def _copy_pins_to_target(self, source: str, target: str) -> None:
         now_ms, original = self._clock(), await self.threads.run_with_repository(source, lambda repository: repository)
-        await self.threads.run_with_repository(target, lambda repository: copy_pins(original, repository, now_ms))
+        await self.threads.run_with_repository(
+            target, lambda repository: copy_pins(original, repository, now_ms), source=source
+        )
 
     async def list_copy_routes(self) -> set[tuple[str, str]]:
         """Return the addresses (source, target) between which policies copy their snapshots."""
@@ -346,16 +391,23 @@ class Pruner:
         """Return the time for the rules. The earlier clock counts: one that is ahead would make all snapshots old."""
         return min(await self._cluster_clock() or sys.maxsize, self._clock())
 
-    async def apply_retention(self, policy_name: str) -> PruneResult:
-        """Remove the snapshots that no rule of a policy keeps, in all its repositories. Raises UnknownPolicy."""
+    async def apply_retention(self, policy_name: str, repositories: Collection[str] = ()) -> PruneResult:
+        """Remove the snapshots that no rule of a policy keeps, in these of its repositories, or in all.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
         policy = (await self._policies.find_policy(policy_name)).value
         started_ms, now_ms = self._clock(), await self._read_retention_clock_ms()
         result, pruned_locations = PruneResult([], [], {}), []
         last_error: QuiesceError | None = None
         for repository in policy.retention_repositories:
+            if repositories and repository not in repositories:
+                continue
             removed_before = len(result.removed)
             try:
                 await self._prune_repository(repository, policy, now_ms, result)
+                self._applied.setdefault(policy_name, {})[repository] = started_ms, policy
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
                 last_error = error
@@ -374,19 +426,23 @@ class Pruner:
         with wrap_errors_after_change("Snapshots were deleted", happened=bool(result.removed)):
             await self._add_policy_events(policy_name, lines)
             if last_error is None:
-                # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
-                await self._policies.update_policy(
-                    policy_name,
-                    lambda current: (
-                        replace(current, retained_ms=started_ms) if current.copies == policy.copies else current
-                    ),
-                )
+                await self._policies.update_policy(policy_name, self._mark_retained)
         for location in pruned_locations:
             with contextlib.suppress(QuiesceError):
                 await self.collect_garbage(location)
         if last_error is not None:
             raise last_error
         return result
+
+    def _mark_retained(self, policy: BackupPolicy) -> BackupPolicy:
+        """Return the policy with the time up to which its rules were applied in all its repositories."""
+        # If a copy has ended in the meantime, the rules are due again: snapshots may have waited for it.
+        applied_ms = {
+            repository: started_ms
+            for repository, (started_ms, earlier) in self._applied.get(policy.spec.name, {}).items()
+            if (earlier.spec, earlier.copies) == (policy.spec, policy.copies)
+        }
+        return replace(policy, retained_ms=min(applied_ms.get(name, 0) for name in policy.retention_repositories))
 
     async def _prune_repository(self, repository: str, policy: BackupPolicy, now_ms: int, result: PruneResult) -> None:
         location = self._locate(repository)
@@ -425,6 +481,9 @@ class Pruner:
                 result.removed.append(snapshot_id)
         except StillRetained as refusal:
             result.refused[snapshot_id] = str(refusal)
+        except RepositoryStalled:
+            # Each further snapshot would wait as long.
+            raise
         except QuiesceError as error:
             result.refused[snapshot_id] = error.message()
         if snapshot_id in result.refused:

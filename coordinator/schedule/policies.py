@@ -42,6 +42,11 @@ _MAX_REPOSITORIES = 8
 _ON_REQUEST = Schedule(name="", timing=FixedInterval(DAY_MS), retry=RunRetry(attempts=0))
 
 
+def is_policy_name(text: str) -> bool:
+    """Return whether a policy can have this name."""
+    return _NAME.fullmatch(text) is not None
+
+
 class RunKind(StrEnum):
     """The two kinds of runs that a policy has."""
 
@@ -174,7 +179,7 @@ class BackupPolicySpec(ScheduleSpec):
     retention: RetentionSettings = field(default_factory=RetentionSettings)
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.name):
+        if not is_policy_name(self.name):
             detail = f"`{self.name}` is not a valid policy name; use 1 to 64 letters, digits, `_` and `-`"
             raise InvalidRequest(detail=detail)
         if len(self.repositories) > _MAX_REPOSITORIES:
@@ -210,28 +215,6 @@ class BackupPolicySpec(ScheduleSpec):
         return replace(self.retention, zone=self.zone)
 
 
-class NoticeEvent(StrEnum):
-    """What the webhook reports about the runs of a policy."""
-
-    NONE = ""
-    # All attempts of a run have failed.
-    FAILED = "failed"
-    # A run is overdue.
-    MISSED = "missed"
-    RECOVERED = "recovered"
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """The last report to the webhook, and the state of the runs at that time."""
-
-    event: NoticeEvent = NoticeEvent.NONE
-    # When the trouble was first reported.
-    since_ms: int = 0
-    last_success_ms: int = 0
-    failures: int = 0
-
-
 @dataclass(frozen=True, slots=True)
 class PolicyRuns:
     """The backups of a policy, or its drills: their timetable, the latest run, and the latest results."""
@@ -243,7 +226,6 @@ class PolicyRuns:
     last_error: str = ""
     # Runs are due from this time on: when the policy was created, resumed, or got another schedule.
     since_ms: int = 0
-    notice: Notice = Notice()
 
     def restart_schedule(self, now_ms: int) -> PolicyRuns:
         """Return the state under a new schedule, or after a pause. Earlier times do not count as missed."""
@@ -412,7 +394,7 @@ class BackupPolicy:
 
         Otherwise the restored cluster would write to the repositories of the original cluster, and delete from them.
         """
-        text = "restored with the cluster, and paused. Resume it with `quiesce policies resume`"
+        text = "restored with the cluster, and paused. Check its repositories, and resume it"
         return BackupPolicy(
             self.spec,
             PolicyRuns(Timetable(decided_ms=0, paused=True)),

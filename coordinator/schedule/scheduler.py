@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
@@ -188,8 +190,12 @@ class Scheduler:
         self._locate = locate
         self._wake_event = asyncio.Event()
         self._cancel_tasks: set[asyncio.Task[None]] = set()
+        # By policy: the monotonic time at which this coordinator last started its backup.
+        self._started_s: dict[str, float] = {}
         jobs.on_ended.append(self.wake)
         drills.on_ended.append(self.wake)
+        # Called with the name of a policy and the id of its new snapshot. After a failure, the call is repeated.
+        self.on_published: Callable[[str, str], None] = lambda _policy_name, _snapshot_id: None
         # Called after a successful backup is recorded in its policy.
         self.on_success: Callable[[], None] = lambda: None
 
@@ -211,7 +217,10 @@ class Scheduler:
             QuiesceError: the cluster does not answer.
         """
         wait_s = MAX_PAUSE_S
-        for entry in await self._policies.list_policies():
+        entries = await self._policies.list_policies()
+        # Only one backup runs at a time, so policies take turns. Otherwise a policy whose repository hangs, or whose
+        # backups are slow, could be due again at the end of each of its runs, and the others would never start.
+        for entry in sorted(entries, key=lambda entry: self._started_s.get(entry.value.spec.name, -math.inf)):
             # Drills of an earlier coordinator must be ended first.
             for kind in RunKind if self._drills.ready.is_set() else (RunKind.BACKUP,):
                 try:
@@ -246,7 +255,9 @@ class Scheduler:
             UnknownPolicy: no policy has this name.
             UnknownSnapshot: the policy has no snapshot yet.
             DrillRunning: a drill of the policy is already running.
+            NotLeading: another coordinator runs the drills.
         """
+        self._jobs.check_is_leader()
         now_ms = self._clock()
 
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
@@ -330,6 +341,8 @@ class Scheduler:
                 return await self._record_failure(entry, kind, error)
             entry.value = entry.value.with_event(self._clock(), f"the backup was {job.state}")
             return await self._end_run(entry, kind)
+        # Before the record: if this coordinator dies in between, the next one repeats the heartbeat.
+        self.on_published(entry.value.spec.name, job.snapshot_id)
         # The first repository may have changed since the backup began.
         if job.request.repository == self._locate(entry.value.spec.repository_names[0]):
             entry.value = replace(entry.value, last_snapshot_id=job.snapshot_id)
@@ -416,6 +429,7 @@ class Scheduler:
         await self._jobs.start_backup(
             request, location, job_id=runs.run_id, policy=spec.name, manual_run=runs.table.manual
         )
+        self._started_s[spec.name] = time.monotonic()
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         location, drill_id = (

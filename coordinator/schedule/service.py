@@ -262,8 +262,10 @@ class PoliciesService(PoliciesServicer):
     async def _to_message_with_warnings(self, policy: BackupPolicy) -> policy_pb2.Policy:
         """Return a policy with warnings about its settings."""
         message, retention_ms = self._to_message(policy), policy.spec.estimate_retention_ms(self._clock())
-        for repository in policy.spec.repository_names:
-            days = await self._read_lock_days(self._locate(repository))
+        names = policy.spec.repository_names
+        # All at once, because each repository that hangs takes its whole timeout.
+        lock_days = await asyncio.gather(*(self._read_lock_days(self._locate(name)) for name in names))
+        for repository, days in zip(names, lock_days, strict=True):
             if days and retention_ms > days * DAY_MS:
                 retention_text = (
                     "for ever"

@@ -109,8 +109,8 @@ class Copier:
         self._throttle = Throttle(rate_limit)
         # A slow site must not take the threads of backups.
         self._threads = RepositoryThreads(known_repositories)
-        # One copy at a time for each repository, so that a site that hangs does not delay the others.
-        self._tasks: dict[str, asyncio.Task[None]] = {}
+        # One copy at a time for each source and target, so that a site that hangs does not delay the others.
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         # When to try again after a failure, by policy and repository.
         self._retry_at_ms: dict[tuple[str, str], int] = {}
         self._wake_event = asyncio.Event()
@@ -141,20 +141,23 @@ class Copier:
         Raises:
             QuiesceError: the cluster does not answer.
         """
-        wait_ms, due = int(CHECK_INTERVAL_S * 1000), list[tuple[int, str, str]]()
+        wait_ms, due = int(CHECK_INTERVAL_S * 1000), list[tuple[int, str, str, str]]()
         for policy in [entry.value for entry in await self._policies.list_policies()]:
-            for repository in policy.spec.repository_names[1:]:
+            source, *targets = policy.spec.repository_names
+            for repository in targets:
                 if policy.paused or not (policy.is_copy_behind(repository) or self._is_replaced(policy, repository)):
                     continue
                 pause_ms = self._retry_at_ms.get((policy.spec.name, repository), 0) - self._clock()
                 if pause_ms > 0:
                     wait_ms = min(wait_ms, pause_ms)
                 else:
-                    due.append((policy.get_copy_state(repository).last_success_ms, policy.spec.name, repository))
+                    due.append(
+                        (policy.get_copy_state(repository).last_success_ms, policy.spec.name, source, repository)
+                    )
         # The policy that has waited for the longest time comes first.
-        for _, name, repository in sorted(due):
-            if repository not in self._tasks:
-                self._tasks[repository] = asyncio.create_task(self._copy_and_record(name, repository))
+        for _, name, source, repository in sorted(due):
+            if (source, repository) not in self._tasks:
+                self._tasks[source, repository] = asyncio.create_task(self._copy_and_record(name, source, repository))
         return wait_ms / 1000
 
     def _is_replaced(self, policy: BackupPolicy, repository: str) -> bool:
@@ -166,7 +169,7 @@ class Copier:
         except UnknownRepository:
             return False
 
-    async def _copy_and_record(self, policy_name: str, repository: str) -> None:
+    async def _copy_and_record(self, policy_name: str, source: str, repository: str) -> None:
         """Copy all missing snapshots of a policy to one repository, and store the result in the policy."""
         target_name = repository or DEFAULT_REPOSITORY
         try:
@@ -195,7 +198,7 @@ class Copier:
             )
             self._retry_at_ms[policy_name, repository] = self._clock() + int(CHECK_INTERVAL_S * 1000)
         finally:
-            del self._tasks[repository]
+            del self._tasks[source, repository]
             self.wake()
 
     async def _check_source_and_target(
@@ -214,14 +217,16 @@ class Copier:
         remedy = f"let an administrator run `quiesce repository accept {shlex.quote(target)}`"
 
         def open_target() -> Protection:
-            address = self._known_repositories.add_profile(target)
             try:
-                return open_copy_target(address, lock_days, create=create, remedy=remedy, expected=expected).protection
+                opener = self._known_repositories.open_repository
+                return open_copy_target(
+                    target, lock_days, create=create, remedy=remedy, expected=expected, opener=opener
+                ).protection
             except RepositoryMissing:
                 if create:
                     raise
                 minimum = expected._replace(lock_days=max(expected.lock_days, lock_days))
-                raise build_lost_repository_error(address, minimum) from None
+                raise build_lost_repository_error(self._known_repositories.add_profile(target), minimum) from None
 
         await self._known_repositories.store_protection(target, await self._threads.run(target, open_target))
         return source_protection, self._known_repositories.get_expected_protection(target)
@@ -282,7 +287,7 @@ class Copier:
 
         try:
             # List again after each snapshot: if a backup has succeeded in the meantime, its snapshot is the next one.
-            while (result := await self._threads.run(target, copy_next_snapshot))[0]:
+            while (result := await self._threads.run(target, copy_next_snapshot, source=source))[0]:
                 count += 1
                 log.info("snapshot copied", policy=policy.spec.name, snapshot=result[0], to=target)
         finally:

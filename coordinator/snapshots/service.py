@@ -229,18 +229,16 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             try:
                 decision = await self._pruner.explain_snapshot(manifest.policy, location, manifest)
             except UnknownPolicy:
-                fallback_reason = (
-                    f"its policy {manifest.policy} no longer exists: only `quiesce snapshots delete` deletes it"
-                )
+                fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
             else:
                 fallback_reason = (
                     f"its policy {manifest.policy} belongs to another cluster, {manifest.cluster_id}: "
-                    "see `quiesce snapshots hand-over`"
+                    "see `quiesce snapshots hand-over --help`"
                 )
                 if manifest.snapshot_id in (await self._histories.load_decisions()).abandoned_snapshots:
-                    fallback_reason = "its cluster was set back after it: only `quiesce snapshots delete` deletes it"
+                    fallback_reason = "its cluster was set back after it: only an operator deletes it"
         else:
-            fallback_reason = "no policy created it: only `quiesce snapshots delete` deletes it"
+            fallback_reason = "no policy created it: only an operator deletes it"
         if decision is None:
             pins = await self._threads.run_with_repository(
                 location, lambda repository: read_pin_reasons(repository, now_ms, manifest.snapshot_id)
@@ -313,17 +311,24 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
     ) -> snapshot_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
+        statuses = await self.list_repositories(self._locate(request.repository) if request.repository else None)
+        if request.measure:
+            usable = (status for status in statuses if not status.error_reason)
+            await asyncio.gather(*map(self._repositories.add_stored_bytes, usable))
+        page_items, token = paginate(request, statuses, lambda status: status.name)
+        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+
+    async def list_repositories(self, location: str | None = None) -> list[snapshot_pb2.RepositoryStatus]:
+        """Return the state of all repositories, or of those at one address. Raises QuiesceError."""
         known_repositories = self._repositories.known_repositories
         await known_repositories.load()
-        selected = self._locate(request.repository) if request.repository else None
         routes = await self._pruner.list_copy_routes()
         statuses = (
             self._repositories.get_status(name, address, [source for source, target in routes if target == address])
             for name, address in known_repositories.configured.items()
-            if selected in (None, address)
+            if location in (None, address)
         )
-        page_items, token = paginate(request, await asyncio.gather(*statuses), lambda status: status.name)
-        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+        return await asyncio.gather(*statuses)
 
     async def AcceptRepository(
         self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context

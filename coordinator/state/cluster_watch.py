@@ -1,7 +1,7 @@
-"""Keeps the coordinator's list of members up to date, and notices if its cluster was replaced.
+"""Keeps the coordinator's list of members up to date, and notices if its cluster was restored or salvaged.
 
-A client stays with the cluster id that it saw first. After a restore, a salvage or a new installation, a coordinator
-that still runs would be refused for ever, and would neither make backups nor raise an alarm.
+A client stays with the cluster id that it saw first. A coordinator follows another id only if its own is an ancestor.
+Any other cluster may be an empty installation or a mistake in the addresses, so an operator must decide.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.snapshot.history import Lineage
 
@@ -28,42 +28,60 @@ async def watch_cluster_members(
 ) -> None:
     """Refresh the members regularly, because all known members may be replaced between two backups.
 
-    Return if a new cluster with the same name has replaced the old one at the configured `addresses`. While
-    `is_restoring`, this continues: the first nodes of a restore form a cluster before the last node has its data.
+    Return if a descendant of the cluster has replaced it at the configured `addresses`. While `is_restoring`, this
+    continues: the first nodes of a restore form a cluster before the last node has its data.
     """
-    lineage: Lineage | None = None
-    member_addresses: list[str] = []
+    member_addresses: set[str] = set()
+    refused_id = ""
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
             async with asyncio.timeout(MEMBERS_INTERVAL_S):
-                response = await client.admin.members()
-            lineage, member_addresses = (
-                Lineage.from_member_list(response),
-                [member.address for member in response.members],
-            )
+                member_addresses = {member.address for member in (await client.admin.members()).members}
             await asyncio.sleep(MEMBERS_INTERVAL_S)
             continue
-        if lineage is not None:
-            statuses = await _fetch_statuses(client, [*addresses, *member_addresses])
-            if (cluster_id := find_replacement_cluster(lineage, statuses)) and not is_restoring():
-                log.warning("the cluster was replaced; starting again", old_id=lineage.cluster_id, new_id=cluster_id)
+        old_id = client.cluster_id or ""
+        lineage = await _fetch_replacement_lineage(client, old_id, addresses, member_addresses) if old_id else None
+        if lineage is not None and not is_restoring():
+            if lineage.descends_from(old_id):
+                log.warning("the cluster was replaced; starting again", old_id=old_id, new_id=lineage.cluster_id)
                 return
+            if lineage.cluster_id != refused_id:
+                refused_id = lineage.cluster_id
+                error = WrongCluster(actual=refused_id, expected=old_id)
+                log.error("another cluster answers, and is not followed", error=error.message())
         await asyncio.sleep(_STATUS_TIMEOUT_S)
 
 
-def find_replacement_cluster(lineage: Lineage, statuses: Sequence[NodeStatus]) -> str:
-    """Return the id of a cluster with the same name and a leader, if no node of the old one answers; otherwise ""."""
-    if any(status.cluster_id == lineage.cluster_id for status in statuses):
+def find_replacement_cluster(old_id: str, statuses: Sequence[NodeStatus], member_statuses: Sequence[NodeStatus]) -> str:
+    """Return the id of the only cluster in `statuses`, if it has a leader and the old one is gone; otherwise "".
+
+    `statuses` are from the configured addresses, `member_statuses` from the other addresses of the old members.
+    """
+    cluster_ids = {status.cluster_id for status in statuses} - {""}
+    if len(cluster_ids) != 1 or any(status.cluster_id == old_id for status in (*statuses, *member_statuses)):
         return ""
-    return next(
-        (status.cluster_id for status in statuses if status.cluster_name == lineage.name and status.leader_id), ""
+    return cluster_ids.pop() if any(status.leader_id for status in statuses) else ""
+
+
+async def _fetch_replacement_lineage(
+    client: AsyncClient, old_id: str, addresses: Sequence[str], member_addresses: set[str]
+) -> Lineage | None:
+    statuses, member_statuses = await asyncio.gather(
+        _fetch_statuses(client, set(addresses)), _fetch_statuses(client, member_addresses.difference(addresses))
     )
+    if new_id := find_replacement_cluster(old_id, statuses, member_statuses):
+        # The new cluster refuses the old client.
+        with contextlib.suppress(QuiesceError):
+            async with AsyncClient(addresses, timeout_s=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
+                lineage = Lineage.from_member_list(await new_client.admin.members())
+            return lineage if lineage.cluster_id == new_id else None
+    return None
 
 
-async def _fetch_statuses(client: AsyncClient, addresses: Sequence[str]) -> list[NodeStatus]:
+async def _fetch_statuses(client: AsyncClient, addresses: set[str]) -> list[NodeStatus]:
     async def fetch_status(address: str) -> NodeStatus | None:
         with contextlib.suppress(QuiesceError):
             return await client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S)
         return None
 
-    return [status for status in await asyncio.gather(*map(fetch_status, set(addresses))) if status is not None]
+    return [status for status in await asyncio.gather(*map(fetch_status, addresses)) if status is not None]

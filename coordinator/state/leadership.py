@@ -18,7 +18,7 @@ import structlog
 
 from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce.client import AsyncClient
-from quiesce.errors import DuplicateKey, NotLeading, QuiesceError, StaleVersion, UnknownRecord
+from quiesce.errors import DuplicateKey, NotLeading, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 
 log = structlog.get_logger("leadership")
 
@@ -26,8 +26,6 @@ Value = TypeVar("Value")
 TTL_MS = 10_000
 # Pause while the cluster does not answer or another coordinator is the leader.
 _POLL_INTERVAL_S = 1.0
-# A cluster without a majority must not keep a coordinator from stopping.
-_RELEASE_TIMEOUT_S = 3.0
 LEASE_NAME = "jobs"
 
 
@@ -115,7 +113,10 @@ class Leadership:
 
         Raises:
             NotLeading: another coordinator is the leader, or there is none yet.
+            WrongCluster: another cluster answers at the addresses, so this coordinator cannot lead.
         """
+        if isinstance(self.error, WrongCluster) and not self.is_leader:
+            raise self.error
         if not self.is_leader:
             raise self.build_not_leading_error()
 
@@ -171,10 +172,10 @@ class Leadership:
             self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
             return created
 
-    async def release(self) -> None:
-        """Release the lease, so that another coordinator can lead at once. If that takes long, the lease expires."""
+    async def release(self, timeout_s: float) -> None:
+        """Release the lease, so that another coordinator can lead at once. After `timeout_s`, leave it to expire."""
         with contextlib.suppress(QuiesceError, TimeoutError):
-            async with asyncio.timeout(_RELEASE_TIMEOUT_S), self._write_lock:
+            async with asyncio.timeout(timeout_s), self._write_lock:
                 entry, was_leader = self._entry, self.is_leader
                 self._set_expiry(expires_ms=0)
                 if entry is not None and was_leader:

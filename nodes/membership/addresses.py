@@ -62,7 +62,8 @@ class AddressReconciler:
         self.new_addresses = {} if membership is None else find_new_addresses(identity, configured, membership)
         if membership is not None and not removed and (unknown := find_unknown_members(configured, membership)):
             _log.warning(
-                "the configuration lists nodes that are not members; add them with `quiesce nodes add`", ids=unknown
+                "the configuration lists nodes that are not members; to add them, see `quiesce nodes add --help`",
+                ids=unknown,
             )
         if self.new_addresses:
             _log.info("new addresses", members=format_members(self.new_addresses))

@@ -227,7 +227,7 @@ async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResp
     request = MeetRequest(initial_member_ids=sorted(identity.members))
     try:
         return await call_peer(
-            address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
+            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
         )
     except QuiesceError as error:
         return error
@@ -381,5 +381,5 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = Drain = RenewDrain = Undrain = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
-    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = refuse
+    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = SetWorkerRate = CheckRepository = WatchDrain = refuse

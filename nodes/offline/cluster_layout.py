@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from quiesce.addresses import join_address, parse_address
 from quiesce.client.connections import split_addresses
 from quiesce.errors import DirectoryNotEmpty, FileUnusable, QuiesceError
 from quiesce_core.base.durable_files import write_durably
@@ -43,11 +44,19 @@ class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True, rename={"cl
 def build_layout(
     directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
 ) -> ClusterLayout:
-    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it."""
+    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it.
+
+    Raises:
+        InvalidConfiguration: `host` is malformed. An IPv6 address needs no brackets.
+    """
+
+    def build_address(port: int) -> str:
+        return parse_address("--host", join_address(host.strip("[]"), port))
+
     return ClusterLayout(
         cluster_name=name or f"local-{secrets.token_hex(4)}",
-        members={node_id: f"{host}:{first_port + node_id}" for node_id in range(1, nodes + 1)},
-        coordinator=f"{host}:{first_port}",
+        members={node_id: build_address(first_port + node_id) for node_id in range(1, nodes + 1)},
+        coordinator=build_address(first_port),
         repository=repository or str(directory / "repository"),
     )
 

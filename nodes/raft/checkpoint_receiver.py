@@ -195,7 +195,7 @@ class CheckpointReceiver:
     def _check_free_space(self, needed_bytes: int) -> None:
         """Raise DiskFull if `needed_bytes` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
         stat = os.statvfs(self._directory.parent)
-        free, reserve = stat.f_bavail * stat.f_frsize, self._options.reserve_bytes
+        free, reserve = stat.f_bavail * stat.f_frsize, self._options.get_reserve_bytes()
         if free - needed_bytes < reserve:
             _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
             raise DiskFull(node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes)

@@ -20,12 +20,14 @@ import structlog
 from nodes.raft.applier import CheckpointMetadata, StateMachine
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.transport import call_peer, open_peer_call
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedStore, DiskFull, QuiesceError
 from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
 from quiesce_core.base.throttle import Throttle
 
 _log = structlog.get_logger(__name__)
 _PAUSE_AFTER_FAILURE_S = 2.0
+# Each attempt for a follower with a full disk makes a new checkpoint.
+_PAUSE_AFTER_DISK_FULL_S = 8.0
 # Maximum number of earlier checkpoints that a follower may resume from.
 _MAX_EARLIER_CHECKPOINTS = 8
 # RocksDB writes these files once and never changes them.
@@ -105,6 +107,15 @@ class CheckpointSender:
             if transfer.checkpoint_index == index:
                 transfer.task.cancel()
 
+    async def remove_checkpoint(self, checkpoint_id: str) -> None:
+        """Remove a checkpoint, if it exists, and cancel its transfers. The followers then get a newer one."""
+        for checkpoint in [*self._checkpoints.values(), self._superseded]:
+            if checkpoint is not None and checkpoint.checkpoint_id == checkpoint_id:
+                for transfer in self._transfers.values():
+                    if transfer.checkpoint_index == checkpoint.index:
+                        transfer.task.cancel()
+                await self._remove_checkpoint(checkpoint)
+
     def cancel_transfers(self) -> None:
         """Cancel all transfers, because this node is not the leader."""
         for transfer in self._transfers.values():
@@ -180,6 +191,7 @@ class CheckpointSender:
         try:
             address = self._get_address(peer_id)
             received = await call_peer(
+                peer_id,
                 address,
                 PeerHello.METHOD_OFFER_STATE,
                 self._hello,
@@ -187,7 +199,7 @@ class CheckpointSender:
                 ReceivedState,
                 timeout_s=stall_s,
             )
-            async with open_peer_call(address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
+            async with open_peer_call(peer_id, address, PeerHello.METHOD_TRANSFER_STATE, self._hello) as call:
                 header = StateChunk.Header(
                     message=message, total_bytes=checkpoint.total_bytes, checkpoint_id=checkpoint.checkpoint_id
                 )
@@ -200,6 +212,10 @@ class CheckpointSender:
                 await call.receive_response(StateInstalled, timeout_s=self._options.checkpoint_install_s)
         except (QuiesceError, OSError) as error:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
+            if isinstance(error, DiskFull):
+                # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
+                await self._remove_checkpoint(checkpoint)
+                await asyncio.sleep(_PAUSE_AFTER_DISK_FULL_S)
             return False
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)
         return True

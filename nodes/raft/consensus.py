@@ -27,7 +27,7 @@ from nodes.raft.checkpoint_sender import CheckpointSender
 from nodes.raft.membership import RemovalWatcher, parse_membership_change
 from nodes.raft.node import ConsensusStatus, PeerProgress, Proposal, RaftEffects, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
-from nodes.raft.peers import Peers, PeerService
+from nodes.raft.peers import DiskState, Peers, PeerService
 from nodes.raft.recovery import recover_raft_state
 from nodes.raft.transport import PeerHandlers
 from quiesce.errors import (
@@ -507,13 +507,25 @@ class Consensus:
         """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
         return self._peers.get_quorum_time_ms()
 
-    def report_disk_full(self, *, full: bool) -> None:
-        """Report to the other nodes from now on whether the disk of this node is full."""
-        self._peers.report_disk_full(full=full)
+    def report_disk_state(self, disk_state: DiskState) -> None:
+        """Report this state of the disk to the other nodes from now on."""
+        self._peers.report_disk_state(disk_state)
 
     def get_peers_with_full_disk(self) -> Collection[int]:
         """Return the other voters that have reported a full disk."""
-        return self._peers.with_full_disk & self._peers.voters
+        return {node for node, state in self._peers.disk_states.items() if state.disk_full} & self._peers.voters
+
+    def get_peers_without_reserve(self) -> Collection[int]:
+        """Return the other voters that have reported that their reserve is used up."""
+        return {node for node, state in self._peers.disk_states.items() if state.reserve_exhausted} & self._peers.voters
+
+    def get_leader_disk_state(self) -> DiskState:
+        """Return what the leader has reported about its disk. The default if there is none, or if this node leads."""
+        return self._peers.disk_states.get(self._node.status.leader if self._started else 0, DiskState())
+
+    async def remove_outgoing_checkpoint(self, checkpoint_id: str) -> None:
+        """Remove a checkpoint that was made for other nodes, and cancel its transfers."""
+        await self._checkpoints.remove_checkpoint(checkpoint_id)
 
     def get_supported_levels(self) -> Mapping[int, int]:
         """Return the highest level that each connected node supports, and this one. 0: the node does not report it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from nodes.raft.disk import Disk, exit_with_error
 from quiesce.limits import MEBIBYTE
@@ -61,8 +61,8 @@ class ConsensusOptions:
     checkpoint_rate: int = 32 * MEBIBYTE
     # Number of concurrent checkpoint transfers. Other followers wait.
     checkpoint_transfers: int = 2
-    # Free space that an incoming checkpoint must leave, in bytes.
-    reserve_bytes: int = 0
+    # Returns the free space that an incoming checkpoint must leave, in bytes.
+    get_reserve_bytes: Callable[[], int] = lambda: 0
     # A checkpoint is deleted if no follower has used it for this long.
     checkpoint_keep_s: float = 600.0
     checkpoint_chunk_bytes: int = MEBIBYTE // 4
@@ -86,6 +86,16 @@ class ConsensusOptions:
     monotonic: Callable[[], float] = time.monotonic
     # Called on any thread after an error that makes it unsafe to continue.
     on_fatal: Callable[[BaseException], None] = exit_with_error
+
+    def scale_log(self, factor: float) -> ConsensusOptions:
+        """Return these options with a log that is smaller by `factor`, for a small disk."""
+        return replace(
+            self,
+            segment_bytes=int(self.segment_bytes * factor),
+            compact_bytes=int(self.compact_bytes * factor),
+            keep_bytes=int(self.keep_bytes * factor),
+            hold_bytes=int(self.hold_bytes * factor),
+        )
 
     @property
     def checkpoint_hold_bytes(self) -> int:

@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -44,6 +44,15 @@ _QUERY_TIMEOUT_S, _QUERY_PAUSE_S = 5.0, 1.0
 _BACKPRESSURE_POLL_S = 0.005
 
 
+class DiskState(NamedTuple):
+    """What a node reports about its disk with its messages. The fields are those of `RaftBatch`."""
+
+    disk_full: bool = False
+    refuses_writes: bool = False
+    dropped_databases: int = 0
+    reserve_exhausted: bool = False
+
+
 class Peers:
     """The other nodes and the links to them.
 
@@ -75,9 +84,9 @@ class Peers:
         self._options = options
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
-        self._disk_full = False
-        # Voters that have reported a full disk.
-        self.with_full_disk: set[int] = set()
+        self._disk_state = DiskState()
+        # What the voters have reported about their disks.
+        self.disk_states: dict[int, DiskState] = {}
         self._clocks = PeerClocks(options.monotonic)
         self._links: dict[int, PeerLink] = {}
         self._non_members: list[int] = []
@@ -141,17 +150,17 @@ class Peers:
                 self._close_link(node)
         self._open_missing_links()
 
-    def report_disk_full(self, *, full: bool) -> None:
-        """Report to the peers from now on whether the disk of this node is full."""
-        self._disk_full = full
+    def report_disk_state(self, disk_state: DiskState) -> None:
+        """Send this state with all further messages to the peers."""
+        self._disk_state = disk_state
         for link in self._links.values():
-            link.disk_full = full
+            link.disk_state = disk_state
 
     def get_quorum_time_ms(self) -> int:
         """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
         return self._clocks.get_quorum_time_ms(self.voters, self._node_id, int(self._options.clock() * 1000))
 
-    def record_contact(self, node: int, address: str, clock_ms: int = 0, *, disk_full: bool = False) -> None:
+    def record_contact(self, node: int, address: str, clock_ms: int = 0, disk_state: DiskState | None = None) -> None:
         """Process the sender data of a message. The sender was not removed, and can be reached at `address`.
 
         If the sender is not a known member, a link to it is opened. If it is, `address` is tried when the known address
@@ -159,7 +168,7 @@ class Peers:
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
-            (self.with_full_disk.add if disk_full else self.with_full_disk.discard)(node)
+            self.disk_states[node] = disk_state or DiskState()
         if not address or node == self._node_id:
             return
         link = self._links.get(node)
@@ -196,6 +205,7 @@ class Peers:
         else:
             try:
                 response = await call_peer(
+                    leader,
                     to_internal_address(address),
                     PeerHello.METHOD_GET_ACKNOWLEDGED,
                     self.hello,
@@ -231,7 +241,7 @@ class Peers:
             address=address,
             max_bytes=self._options.peer_outbox_bytes,
             clock=self._options.clock,
-            disk_full=self._disk_full,
+            disk_state=self._disk_state,
             on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
         )
@@ -333,7 +343,10 @@ class PeerService:
                 batch = await call.read_request(RaftBatch)
                 # The sender may have been removed since its last message.
                 self._check_caller(caller)
-                self._peers.record_contact(sender, address, batch.clock_ms, disk_full=batch.disk_full)
+                disk_state = DiskState(
+                    batch.disk_full, batch.refuses_writes, batch.dropped_databases, batch.reserve_exhausted
+                )
+                self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 messages = list(batch.messages)
                 size = sum(map(len, messages))
                 self._received_bytes += size
@@ -411,7 +424,7 @@ class PeerLink:
         address: str,
         max_bytes: int,
         clock: Callable[[], float],
-        disk_full: bool,
+        disk_state: DiskState,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
     ) -> None:
@@ -422,8 +435,8 @@ class PeerLink:
         self.alternative_address = address
         self._max_bytes = max_bytes
         self._clock = clock
-        # Whether this node reports a full disk to the peer.
-        self.disk_full = disk_full
+        # What this node reports about its disk.
+        self.disk_state = disk_state
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
         self._probe_pending = False
@@ -469,7 +482,7 @@ class PeerLink:
             connected_at = None
             try:
                 address = to_internal_address(self.address)
-                async with open_peer_call(address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
+                async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
                     connected_at = clock()
                     call.ended.add_done_callback(lambda _: self._wakeup.set())
                     while True:
@@ -504,4 +517,4 @@ class PeerLink:
             messages.append(self._queue.popleft())
             size += len(messages[-1])
         self._queued_bytes -= size
-        return RaftBatch(messages=messages, clock_ms=int(self._clock() * 1000), disk_full=self.disk_full)
+        return RaftBatch(messages=messages, clock_ms=int(self._clock() * 1000), **self.disk_state._asdict())

@@ -22,8 +22,8 @@ import structlog
 from google.protobuf.message import DecodeError, Message
 
 from quiesce import errors
-from quiesce.addresses import split_address
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable, WrongCertificate
+from quiesce.addresses import join_address, split_address
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable, WrongCertificate, WrongNode
 from quiesce.limits import (
     MEBIBYTE,
     MESSAGE_BYTES,
@@ -35,6 +35,7 @@ from quiesce.limits import (
     PEER_SILENCE_S,
 )
 from quiesce.rpc import tls
+from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import Failure, PeerHello
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
@@ -42,6 +43,7 @@ from quiesce_core.server.tls import (
     create_internal_client_context,
     create_internal_server_context,
     diagnose_own_certificate,
+    read_certificate_expiry,
 )
 
 _log = structlog.get_logger(__name__)
@@ -127,14 +129,15 @@ class FrameReader:
 
 @asynccontextmanager
 async def open_peer_call(
-    address: str, method: PeerHello.Method.ValueType, caller: PeerHello
+    peer_id: int, address: str, method: PeerHello.Method.ValueType, caller: PeerHello
 ) -> AsyncIterator[PeerCall]:
     """Open a connection for one call, and close it at the end.
 
     Args:
+        peer_id: the id of the other node. If another one answers, the call fails with WrongNode.
         address: host and internal port of the other node.
         method: what is called.
-        caller: who calls. Its `method` is not used.
+        caller: who calls. Its `method` and `to_node_id` are not used.
 
     Raises:
         Unavailable: there is no connection.
@@ -154,7 +157,7 @@ async def open_peer_call(
         raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from None
     hello = PeerHello()
     hello.CopyFrom(caller)
-    hello.method = method
+    hello.method, hello.to_node_id = method, peer_id
     if not writer.is_closing():
         writer.write(MAGIC + encode_frame(FrameKind.REQUEST, hello))
     call = PeerCall(address, reader, writer)
@@ -166,6 +169,7 @@ async def open_peer_call(
 
 
 async def call_peer(
+    peer_id: int,
     address: str,
     method: PeerHello.Method.ValueType,
     caller: PeerHello,
@@ -181,7 +185,7 @@ async def call_peer(
         DeadlineExceeded: there was no answer in time.
         QuiesceError: any error of the other node.
     """
-    async with open_peer_call(address, method, caller) as call:
+    async with open_peer_call(peer_id, address, method, caller) as call:
         await call.send(request, timeout_s=timeout_s)
         return await call.receive_response(response_type, timeout_s=timeout_s)
 
@@ -267,6 +271,9 @@ class PeerCall:
 
 
 def _describe_connection_error(error: OSError) -> str:
+    if isinstance(error, ssl.SSLError) and read_certificate_expiry().has_expired_authority(clock_ms()):
+        # OpenSSL says "certificate has expired" for every link of the chain.
+        return "the certificate authority of this node has expired. Replace it: `quiesce certs rotate`"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -276,6 +283,9 @@ def _describe_connection_error(error: OSError) -> str:
         if "UNKNOWN_CA" in reason:
             return "it refuses the certificate of this node, which is from another authority"
         return f"TLS failed: {reason}. Both nodes need `certificates` of the same authority"
+    if isinstance(error, socket.gaierror):
+        # The resolver has error numbers of its own.
+        return f"its name cannot be resolved: {error.strerror}"
     return os.strerror(error.errno) if error.errno else str(error) or _CLOSED_DETAIL
 
 
@@ -339,6 +349,11 @@ class IncomingCall:
         names = {name: value for part in certificate.get("subject", ()) for name, value in part}
         _check_certificate_name(names.get("commonName", ""), self.caller.from_node_id)
 
+    def check_receiver(self, node_id: int) -> None:
+        """Refuse a call that is meant for another node, so that the caller tries another address. Raises WrongNode."""
+        if self.caller.to_node_id not in (0, node_id):
+            raise WrongNode(actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id)
+
     async def read_request(self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""
         _, payload = await self._frames.read_frame(large_frame_slots=self._large_frame_slots)
@@ -353,8 +368,10 @@ class IncomingCall:
 
     def build_refusal_error(self, detail: str) -> Unavailable:
         """Return the error for a call that this node does not answer now. It names the address that was called."""
-        host, port = self._writer.get_extra_info("sockname")[:2]
-        return Unavailable(addresses=f"{host}:{port}", seconds=0, detail=detail)
+        return Unavailable(addresses=self._get_called_address(), seconds=0, detail=detail)
+
+    def _get_called_address(self) -> str:
+        return join_address(*self._writer.get_extra_info("sockname")[:2])
 
     def send_keepalive(self) -> None:
         """Tell the caller that this node is alive."""
@@ -378,13 +395,14 @@ PeerHandlers = Mapping["PeerHello.Method.ValueType", PeerHandler]
 
 
 class PeerServer:
-    """Answers the calls of other nodes at `address`, a host with an internal port.
+    """Answers the calls to the node `node_id` at `address`, a host with an internal port.
 
     Any caller may connect. If there are too many connections, the one that has been silent for the longest time is
     closed: that of a stranger, or one that its node will open again.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, node_id: int, address: str) -> None:
+        self._node_id = node_id
         self.address = address
         self._server: asyncio.Server | None = None
         self._handlers: PeerHandlers = {}
@@ -448,8 +466,9 @@ class PeerServer:
             writer.transport.abort()
 
     def _find_handler(self, call: IncomingCall) -> PeerHandler:
-        """Return the handler of a call. Raises the error of `check_caller_certificate`, or Unavailable."""
+        """Return the handler of a call. Raises WrongCertificate, WrongNode or Unavailable."""
         call.check_caller_certificate()
+        call.check_receiver(self._node_id)
         handler = self._handlers.get(call.caller.method)
         if handler is None:
             raise call.build_refusal_error(self._refusal_detail)

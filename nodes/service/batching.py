@@ -15,7 +15,7 @@ import structlog
 
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
 from nodes.service.validation import validate_get_request
-from nodes.service.writes import WriteHandler
+from nodes.service.writes import WriteHandler, may_use_reserve
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
@@ -43,7 +43,7 @@ from quiesce.v1.record_pb2 import (
 )
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
-from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code
+from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
 
 Part = CombineResponse.Part
 Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
@@ -161,9 +161,9 @@ class BatchExecutor:
         finally:
             seconds = (now := time.monotonic()) - started_s
             # Also if the caller gave up, but not for refusals: many fast ones would hide slow calls.
-            if counts_latency:
+            if counts_latency and (client_requests := _count_client_requests(kind, requests.values())):
                 latencies = self._latencies.writes if kind == "write" else self._latencies.reads
-                latencies.record_latency(seconds, now, len(requests))
+                latencies.record_latency(seconds, now, client_requests)
             if kind:
                 self._record_metrics(kind, response, seconds, len(requests), context)
         return response
@@ -195,7 +195,9 @@ class BatchExecutor:
         if not encoded_writes:
             return
         outcomes = await self._proposals.propose_writes(
-            list(encoded_writes.values()), timeout_s=get_remaining_timeout_s(context)
+            list(encoded_writes.values()),
+            may_use_reserve=all(map(may_use_reserve, writes.values())),
+            timeout_s=get_remaining_timeout_s(context),
         )
         for part_index, outcome in zip(encoded_writes, outcomes, strict=True):
             if outcome.HasField("failure"):
@@ -281,3 +283,13 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
 def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
     """Return whether a lookup ended at the size limit, not at the requested number of records."""
     return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
+
+
+def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:
+    """Return how many of these requests of one kind come from clients. A part without a request is none."""
+    if not kind:
+        return 0
+    return sum(
+        is_client_request(getattr(request, kind) if isinstance(request, CombineRequest.Part) else request)
+        for request in requests
+    )

@@ -1,96 +1,39 @@
-"""Keeps a reserve of free space on the disk. Compaction, flushes and elections need it while nothing else may grow.
+"""Keeps a reserve of free space on the disk. Compactions, backups and elections need it while nothing else may grow.
 
-* Below the reserve, no client write is accepted, and leadership moves to a node with more free space.
-* Below half of the reserve, a follower accepts only the smallest entries. Without them no new leader could begin its
-  term, and then reads would fail too.
-* Below a sixteenth of the reserve, a follower accepts no entries.
+A node with a full disk accepts no writes of clients, and leadership moves to a node with more free space.
+`watermark.py` has the thresholds, and `compactor.py` frees the space of dropped data.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 import structlog
 
 from nodes.raft import Consensus
-from nodes.service.requests import Proposer
+from nodes.raft.peers import DiskState
+from nodes.service.compactor import Compactor
 from nodes.service.serving_control import ServingControl
+from nodes.service.watermark import Watermark
 from quiesce.errors import ClusterDegraded, DiskFull, QuiesceError
-from quiesce.limits import MEBIBYTE
 from quiesce.text import format_node_ids, format_size
 
-# The size of a message with an entry that begins a term or advances log time, including the fields that raft-rs adds.
-SMALL_APPEND_BYTES = 512
-# Disk space for each byte of a command, before compaction: Raft log, write-ahead log, table, and a second table during
-# a merge.
-_WRITE_AMPLIFICATION = 4
-# A full disk counts as full until the free space exceeds the reserve by this factor.
-_HYSTERESIS_FACTOR = 1.1
-# The most that a start needs, because it writes the contents of the write-ahead log to tables.
-_START_BYTES = 128 * MEBIBYTE
-_MEASURE_INTERVAL_S = 1.0
-_UPDATE_INTERVAL_S = 0.1
-_LOG_INTERVAL_S = 10.0
+_SLOW_INTERVAL_S, _FAST_INTERVAL_S = 1.0, 0.1
+# Closer to its threshold than this, the disk is measured at the fast interval.
+_NEAR_BYTES = 1 << 30
 _CONSENSUS_TIMEOUT_S = 2.0
 _RETRY_MS = 500
 _log = structlog.get_logger("disk")
 
 
-def compute_bytes_needed_to_start(reserve_bytes: int) -> int:
-    """Return the free space that a node needs to start."""
-    return min(reserve_bytes // 4, _START_BYTES)
-
-
-class Watermark:
-    """The free space of one disk at the last `measure_free_space`, and the bytes written since.
-
-    `free` returns the free bytes and may raise OSError. One thread calls `measure_free_space`; all other methods may
-    run on any thread.
-    """
-
-    def __init__(self, measure_free: Callable[[], int], reserve_bytes: int) -> None:
-        self._measure_free = measure_free
-        self.reserve = reserve_bytes
-        self._written_bytes = 0
-        self.full = False
-        # Whether writes of clients are accepted.
-        self.accepts_writes = True
-        # If the free space cannot be measured, the disk does not count as full.
-        self.free = self._try_measure_free(2 * reserve_bytes)
-        self.measure_free_space()
-
-    def measure_free_space(self) -> bool:
-        """Measure the free space. Return whether `full` has changed."""
-        was_full = self.full
-        self.free, self._written_bytes = self._try_measure_free(self.free), 0
-        self.full = self.free < (self.reserve * _HYSTERESIS_FACTOR if was_full else self.reserve)
-        self.accepts_writes = not self.full
-        return self.full is not was_full
-
-    def count_written_bytes(self, size_bytes: int) -> None:
-        """Count a command of `size_bytes` bytes that will be written to the disk."""
-        self._written_bytes += size_bytes * _WRITE_AMPLIFICATION
-        self.accepts_writes = not self.full and self.free - self._written_bytes >= self.reserve
-
-    def accepts_append(self, size_bytes: int) -> bool:
-        """Return whether a follower accepts a message of `size_bytes` bytes with entries."""
-        if self.free >= self.reserve // 2:
-            return True
-        return size_bytes <= SMALL_APPEND_BYTES and self.free >= self.reserve // 16
-
-    def _try_measure_free(self, default_bytes: int) -> int:
-        try:
-            return self._measure_free()
-        except OSError:
-            return default_bytes
-
-
 class FreeSpaceMonitor:
-    """Checks the disk every second, and whether this leader accepts writes ten times as often.
+    """Measures the disk, and admits the commands that need space. `run` must run as long as the node.
 
-    `run` must run as long as the node.
+    Args:
+        count_dropped_databases: returns how many databases were ever dropped in the applied state.
     """
 
     def __init__(
@@ -99,78 +42,119 @@ class FreeSpaceMonitor:
         node_id: int,
         path: Path,
         watermark: Watermark,
+        compactor: Compactor,
         consensus: Consensus,
-        proposals: Proposer,
         serving_control: ServingControl,
+        count_dropped_databases: Callable[[], int],
     ) -> None:
         self._node_id = node_id
         self._path = path
         self._watermark = watermark
+        self._compactor = compactor
         self._consensus = consensus
-        self._proposals = proposals
         self._serving_control = serving_control
+        self._count_dropped_databases = count_dropped_databases
+        # The voters whose full disks keep a majority from storing writes, as text. Empty: there are none.
+        self._full_majority = ""
+        # Likewise, for the commands that may use the reserve.
+        self._exhausted_majority = ""
 
     async def run(self) -> None:
         """Check the disk regularly. Runs until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._monitor_disk())
+            tasks.create_task(self._step_back_while_full())
             while True:
-                self.publish_disk_state()
-                await asyncio.sleep(_UPDATE_INTERVAL_S)
+                self.exchange_disk_state()
+                await asyncio.sleep(_FAST_INTERVAL_S)
 
-    def publish_disk_state(self) -> None:
-        """Pass the state of the disks to the proposals and to the other nodes, so that a write need not ask for it."""
-        proposals = self._proposals
-        growth_bytes, proposals.growth_bytes = proposals.growth_bytes, 0
-        self._watermark.count_written_bytes(growth_bytes)
-        proposals.disk_full_error = self.find_disk_full_error()
-        self._consensus.report_disk_full(full=not self._watermark.accepts_writes)
+    @contextlib.contextmanager
+    def admit_command(self, size_bytes: int, may_use_reserve: bool) -> Iterator[None]:
+        """Count a command against the free space while the block proposes it.
+
+        Raises:
+            NotLeader, NoLeader, Overloaded: this node accepts no proposals anyway. Another leader may have free space.
+            DiskFull: the disk of this node is full, or so many others are that the command cannot be committed.
+        """
+        watermark = self._watermark
+        if not watermark.accepts_write(size_bytes, may_use_reserve=may_use_reserve):
+            self._consensus.check_can_propose()
+            raise self._build_disk_full_error(str(self._path), watermark.free)
+        if full_disks := self._exhausted_majority if may_use_reserve else self._full_majority:
+            self._consensus.check_can_propose()
+            raise self._build_disk_full_error(full_disks, None)
+        watermark.pending_bytes += size_bytes
+        try:
+            yield
+        finally:
+            watermark.pending_bytes -= size_bytes
+            watermark.count_written_bytes(size_bytes)
+
+    def exchange_disk_state(self) -> None:
+        """Report the state of this disk to the other nodes, and apply what they have reported."""
+        watermark, dropped_databases = self._watermark, self._count_dropped_databases()
+        self._full_majority = self._describe_full_majority(self._consensus.get_peers_with_full_disk())
+        self._exhausted_majority = self._describe_full_majority(self._consensus.get_peers_without_reserve())
+        refuses_writes = watermark.full or bool(self._full_majority)
+        is_exhausted = watermark.free < watermark.floor
+        self._consensus.report_disk_state(DiskState(watermark.full, refuses_writes, dropped_databases, is_exhausted))
+        # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
+        leader = self._consensus.get_leader_disk_state()
+        watermark.may_use_reserve = leader.refuses_writes or leader.dropped_databases > dropped_databases
 
     async def _monitor_disk(self) -> None:
+        watermark, was_full = self._watermark, False
         while True:
-            if await asyncio.to_thread(self._watermark.measure_free_space):
+            await asyncio.to_thread(self._measure_disk)
+            if watermark.full != was_full:
+                was_full = self._serving_control.avoids_leadership = watermark.full
                 self._log_disk_state()
-            self._serving_control.avoids_leadership = self._watermark.full
+            is_near = watermark.free < watermark.write_threshold + _NEAR_BYTES
+            await asyncio.sleep(_FAST_INTERVAL_S if is_near else _SLOW_INTERVAL_S)
+
+    def _measure_disk(self) -> None:
+        self._watermark.measure_free_space()
+        self._compactor.limit_compactions()
+        self._compactor.adjust_ballast()
+
+    async def _step_back_while_full(self) -> None:
+        while True:
             if self._watermark.full:
                 await self._transfer_leadership()
                 await self._stop_serving_if_behind()
-            await asyncio.sleep(_MEASURE_INTERVAL_S)
+            await asyncio.sleep(_SLOW_INTERVAL_S)
 
-    def find_disk_full_error(self) -> DiskFull | None:
-        """Return the error for a write that this leader must refuse, or None.
+    def _describe_full_majority(self, full_peers: Collection[int]) -> str:
+        """Name the full disks, if the voters that answer and have free space are no majority. Otherwise return "".
 
-        It must refuse what cannot be committed: its own disk is full, or the voters that answer and have free space are
-        no majority. If the answering voters are no majority even with free space, the disks are not the reason: then
-        this node loses leadership within an election timeout.
+        If the answering voters are no majority even with free space, the disks are not the reason: then this node loses
+        leadership within an election timeout.
         """
-        watermark = self._watermark
-        if not watermark.accepts_writes:
-            return self._build_disk_full_error(str(self._path), watermark.free)
-        if not (full_peers := self._consensus.get_peers_with_full_disk()):
-            return None
+        if not full_peers:
+            return ""
         voters = self._serving_control.get_voter_progress()
         reachable = {node for node, voter in voters.items() if voter.active}
         full_voters = reachable & set(full_peers)
         majority = len(voters) // 2 + 1
         if not len(reachable) - len(full_voters) < majority <= len(reachable):
-            return None
+            return ""
         location = f"{format_node_ids(full_voters)}, which a majority needs"
         if unreachable := voters.keys() - reachable:
             location += f" while {format_node_ids(unreachable)} cannot be reached"
-        return self._build_disk_full_error(f"{location},", None)
+        return f"{location},"
 
     def _build_disk_full_error(self, location: str, free_bytes: int | None) -> DiskFull:
         return DiskFull(
             node_id=self._node_id,
             path=location,
             free="too little" if free_bytes is None else format_size(free_bytes),
-            reserve=format_size(self._watermark.reserve),
+            reserve=format_size(self._watermark.write_threshold),
             retry_ms=_RETRY_MS,
         )
 
     def _log_disk_state(self) -> None:
         watermark = self._watermark
-        fields = {"path": str(self._path), "free": watermark.free, "reserve": watermark.reserve}
+        fields = {"path": str(self._path), "free": watermark.free, "reserve": watermark.write_threshold}
         if watermark.full:
             _log.warning("disk full: writes are refused", **fields)
         else:
@@ -195,22 +179,3 @@ class FreeSpaceMonitor:
             await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
         except QuiesceError:
             self._serving_control.suspend_until_caught_up("the disk is full")
-
-
-async def wait_for_free_space(
-    path: Path, reserve_bytes: int, stop: asyncio.Event, measure_free: Callable[[Path], int]
-) -> bool:
-    """Wait until the disk of `path` has enough free space for a start. Return False if `stop` is set first."""
-    min_bytes = compute_bytes_needed_to_start(reserve_bytes)
-    loop = asyncio.get_running_loop()
-    logged_at_s = -_LOG_INTERVAL_S
-    while (free_bytes := await asyncio.to_thread(measure_free, path)) < min_bytes:
-        if loop.time() - logged_at_s >= _LOG_INTERVAL_S:
-            logged_at_s = loop.time()
-            _log.warning("waiting for free space on the disk", path=str(path), free=free_bytes, needed=min_bytes)
-        try:
-            await asyncio.wait_for(stop.wait(), _MEASURE_INTERVAL_S)
-        except TimeoutError:
-            continue
-        return False
-    return True

@@ -14,12 +14,13 @@ from prometheus_client import Metric
 from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.levels import LEVEL
 from nodes.raft import Consensus
-from nodes.service.free_space import Watermark
+from nodes.service.compactor import Compactor
 from nodes.service.members import ClusterMembers, check_drainable
 from nodes.service.requests import ClientCalls, Proposer, get_remaining_timeout_s
 from nodes.service.serving import ServingGate, check_can_drain, check_ttl
 from nodes.service.serving_control import ServingControl
 from nodes.service.snapshots import SnapshotRunner, VerificationWorker, WorkerRateControl
+from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
@@ -32,10 +33,11 @@ from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.protection import Protection
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
-from quiesce_core.server.tls import read_certificate_expiry_s
+from quiesce_core.server.tls import read_certificate_expiry
 
 _DRAIN_CHECK_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
+_MAX_LISTED_HOLDERS = 10
 
 
 @dataclass(kw_only=True, eq=False)
@@ -59,6 +61,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     worker_rate: WorkerRateControl
     latencies: ClientLatencies
     watermark: Watermark
+    compactor: Compactor
     _drain_watches: int = field(default=0, init=False)
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
@@ -94,9 +97,17 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 for change in self.gate.history
             ],
             disk=node_pb2.DiskSpace(
-                free_bytes=self.watermark.free, reserve_bytes=self.watermark.reserve, full=self.watermark.full
+                free_bytes=self.watermark.free,
+                reserve_bytes=self.watermark.write_threshold,
+                full=self.watermark.full,
+                ballast_bytes=self.compactor.ballast.size_bytes,
+                dropped_bytes=self.compactor.dropped_bytes,
+                holders=[
+                    *self.compactor.find_holding_checkpoints().values(),
+                    *self.compactor.find_holding_reads().values(),
+                ][:_MAX_LISTED_HOLDERS],
             ),
-            certificate_expires_ms=int((read_certificate_expiry_s() or 0) * 1000),
+            **read_certificate_expiry()._asdict(),
             supported_level=LEVEL,
             cluster_level=self.state.level,
             clock_ms=clock_ms(),
@@ -238,6 +249,22 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self.snapshots.delete_checkpoint(request)
         await self.verification.remove_checkpoint(request.epoch)
         return node_pb2.DeleteCheckpointResponse()
+
+    async def ReleaseSpace(
+        self, _request: node_pb2.ReleaseSpaceRequest, context: Context
+    ) -> node_pb2.ReleaseSpaceResponse:
+        """End the views and remove the checkpoints that hold space."""
+        self.calls.check_cluster_id(context)
+        reads, checkpoints = self.compactor.find_holding_reads(), self.compactor.find_holding_checkpoints()
+        for read in reads:
+            read.cancel("an administrator has ended this read, because it held disk space")
+        for holder in checkpoints.values():
+            if holder.kind == node_pb2.SpaceHolder.KIND_BACKUP:
+                await self.snapshots.remove_checkpoint(int(holder.name))
+                await self.verification.remove_checkpoint(int(holder.name))
+            else:
+                await self.consensus.remove_outgoing_checkpoint(holder.name)
+        return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
 
     async def ComputeContentId(
         self, request: verify_pb2.ComputeContentIdRequest, context: Context

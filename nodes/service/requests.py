@@ -18,8 +18,10 @@ import heapq
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any
+from urllib.parse import unquote
 
 import grpc
 import grpc.aio
@@ -50,6 +52,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, hash_token
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
@@ -71,11 +74,11 @@ _CLOCK_SYNC_INTERVAL_S = 0.05
 # the same time.
 _MAX_TOKEN_REFRESHES = 20
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
-# Commands that make the store grow, or keep old tables from being deleted. All others must work while the disk is full:
-# leases end, nodes are replaced, and dropping a database frees space.
-_SPACE_CONSUMING_COMMANDS = frozenset(
-    {"open_session", "create_database", "alter_schema", "build_index", "publish_database", "drain", "checkpoint"}
-)
+# Commands that make the store grow. Those that are in neither set work on any disk: leases end, nodes are replaced, and
+# dropping a database frees space.
+_SPACE_CONSUMING_COMMANDS = frozenset({"create_database", "alter_schema", "build_index", "publish_database"})
+# What a backup needs. These commands may use the reserve.
+_BACKUP_COMMANDS = frozenset({"open_session", "drain", "checkpoint"})
 
 
 def get_remaining_timeout_s(context: Context) -> float:
@@ -176,11 +179,11 @@ class ClientCalls:
         """Return the error for a call beyond a limit."""
         return Overloaded(node_id=self._node_id, waiting=waiting, retry_ms=_RETRY_MS)
 
-    def build_not_serving_error(self) -> QuiesceError:
-        """Return the error that sends a read to another node."""
+    def build_not_serving_error(self, reason: str = "") -> QuiesceError:
+        """Return the error that sends a read to another node. The default reason is that of the gate."""
         if self.gate.state is GateState.CATCHING_UP and not self._has_leader():
             return NoLeader()
-        reason = self.gate.reason
+        reason = reason or self.gate.reason
         if self.gate.state is GateState.CATCHING_UP:
             reason = f"it is catching up: {reason}"
         return OutOfService(node_id=self._node_id, why=reason, others=self._other_addresses())
@@ -193,7 +196,7 @@ class ReadCall:
     reads from another node, and after damage this node stops.
     """
 
-    __slots__ = ("_calls", "_context", "_gated", "_scan", "_scope")
+    __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope")
 
     def __init__(self, calls: ClientCalls, context: Context, *, scan: bool, gated: bool = True) -> None:
         self._calls = calls
@@ -201,6 +204,18 @@ class ReadCall:
         self._scan = scan
         self._gated = gated
         self._scope = asyncio.timeout(None)
+        self._cancel_reason = ""
+
+    @property
+    def peer(self) -> str:
+        """The address of the client."""
+        return unquote(self._context.peer()).partition(":")[2]
+
+    def cancel(self, reason: str) -> None:
+        """End this running read with OutOfService."""
+        self._cancel_reason = reason
+        if not self._scope.expired():
+            self._scope.reschedule(asyncio.get_running_loop().time())
 
     async def __aenter__(self) -> float:
         calls = self._calls
@@ -222,7 +237,7 @@ class ReadCall:
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:
-            raise calls.build_not_serving_error() from None
+            raise calls.build_not_serving_error(self._cancel_reason) from None
         else:
             if isinstance(error, DamagedStore | DiskFailed):
                 raise calls.report_damage(error) from error
@@ -410,13 +425,11 @@ class LogClock:
 class Proposer:
     """Proposes commands with the time of the log clock.
 
-    `FreeSpaceMonitor` sets `disk_full_error`, the error for commands that need free space, and reads `growth_bytes`,
-    the size of these commands in bytes since its last look.
+    The daemon sets `admit_command` to the method of `FreeSpaceMonitor`.
     """
 
     def __init__(self, consensus: Consensus, clock: LogClock, level: Callable[[], ClusterLevel]) -> None:
-        self.disk_full_error: QuiesceError | None = None
-        self.growth_bytes = 0
+        self.admit_command: Callable[[int, bool], AbstractContextManager[None]] = lambda _, __: nullcontext()
         self._consensus = consensus
         self._clock = clock
         self._level = level
@@ -426,14 +439,12 @@ class Proposer:
         return self._consensus.get_quorum_time_ms() or clock_ms()
 
     def check_accepts_writes(self) -> None:
-        """Check that a write would be accepted now.
+        """Check that this node leads and is not overloaded. What a full disk refuses depends on the command.
 
         Raises:
-            NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
+            NotLeader, NoLeader, Overloaded: a write would be refused.
         """
         self._consensus.check_can_propose()
-        if self.disk_full_error is not None:
-            raise type(self.disk_full_error)(**self.disk_full_error.fields)
 
     def check_level(self, command: peer_pb2.Command) -> None:
         """Set the level of a command, and check that the cluster has it.
@@ -458,32 +469,27 @@ class Proposer:
             DeadlineExceeded, OutcomeUnknown: the command may take effect.
             QuiesceError: the state machine refused the command for this reason.
         """
-        needs_space = not _SPACE_CONSUMING_COMMANDS.isdisjoint(command)
-        if needs_space and self.disk_full_error is not None:
-            self.check_accepts_writes()
         proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
         self.check_level(proposed)
-        if needs_space:
-            self.growth_bytes += proposed.ByteSize()
-        return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))
+        may_use_reserve = not _BACKUP_COMMANDS.isdisjoint(command) or SYSTEM in (
+            proposed.create_database.name,
+            proposed.alter_schema.database,
+        )
+        needs_space = may_use_reserve or not _SPACE_CONSUMING_COMMANDS.isdisjoint(command)
+        with self.admit_command(proposed.ByteSize(), may_use_reserve) if needs_space else nullcontext():
+            return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))
 
     async def propose_writes(
-        self, writes: Sequence[bytes], *, timeout_s: float, needs_space: bool = True
+        self, writes: Sequence[bytes], *, timeout_s: float, may_use_reserve: bool = False
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
-
-        Writes without operations are not `needs_space`: they only settle their sequence numbers. Clients wait for that
-        even if the disk is full.
 
         Raises:
             NotLeader, NoLeader, Overloaded, DiskFull: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
-        if needs_space:
-            if self.disk_full_error is not None:
-                self.check_accepts_writes()
-            self.growth_bytes += sum(map(len, writes))
-        return await self._consensus.propose_writes(writes, time_ms=self._clock.now_ms(), timeout_s=timeout_s)
+        with self.admit_command(sum(map(len, writes)), may_use_reserve):
+            return await self._consensus.propose_writes(writes, time_ms=self._clock.now_ms(), timeout_s=timeout_s)
 
 
 def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:

@@ -22,6 +22,7 @@ from nodes.worker.process import (
     SNAPSHOT,
     VERIFICATION,
     Report,
+    ReportFormat,
     WorkerProcess,
     build_checkpoint_arguments,
     build_protection_arguments,
@@ -39,6 +40,7 @@ from quiesce.errors import (
     RepositoryMissing,
     RepositoryNotEncrypted,
     SnapshotWorkerFailed,
+    Unavailable,
 )
 from quiesce.v1 import node_pb2
 from quiesce.v1.latency_pb2 import SetWorkerRateRequest
@@ -51,6 +53,8 @@ from quiesce_core.repository.protection import ANY_PROTECTION, Protection
 
 _LEASE_POLL_INTERVAL_S = 0.2
 _DISK_POLL_INTERVAL_S = 1.0
+# Each check that hangs keeps a thread.
+_MAX_REPOSITORY_CHECKS = 64
 _log = structlog.get_logger("verification")
 
 
@@ -79,10 +83,22 @@ class CheckpointWorker(Generic[Report]):
         # The epoch of the checkpoint that the worker reads, and the worker.
         self._running: tuple[int, WorkerProcess[Report]] | None = None
         self._start_lock = asyncio.Lock()
+        self._stopping = False
 
     async def stop(self) -> None:
-        """Stop the worker, because the daemon is stopping."""
-        await self._kill_worker(self._build_worker_error("the node was stopped"))
+        """Stop the worker, and start no other one, because the daemon is stopping."""
+        self._stopping = True
+        async with self._start_lock:
+            await self._kill_worker(self._build_stopping_error())
+
+    def _build_stopping_error(self) -> Unavailable:
+        # The same error as for a node that was killed. The coordinator then waits for the restart of a named replica.
+        return Unavailable(addresses=f"node {self._node_id}", seconds=0, detail="the node is being stopped")
+
+    async def _start_worker(self, arguments: list[str], report_format: ReportFormat[Report]) -> WorkerProcess[Report]:
+        if self._stopping:
+            raise self._build_stopping_error()
+        return await WorkerProcess.start(self._node_id, arguments, report_format)
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Remove a checkpoint, and stop the worker that reads it."""
@@ -132,7 +148,8 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         self._own_lease = own_lease
         # The lease of the running worker.
         self._worker_lease: LeaseId | None = None
-        self._checking = False
+        # The repositories whose check has not ended. One that hangs must not keep backups from the others.
+        self._checking: set[str] = set()
 
     async def check_repository(self, repository: str, expected_protection: Protection = ANY_PROTECTION) -> None:
         """Check that this node can write to a repository.
@@ -141,14 +158,14 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
             NodeCannotWrite: it cannot, or an earlier check has not ended. A file system may hang for ever.
             NodeRefusesRepository: the repository lacks the expected protection, or the encryption that this node needs.
         """
-        if self._checking:
+        if repository in self._checking or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
             raise NodeCannotWrite(node_id=self._node_id, repository=repository, detail=detail)
         loop = asyncio.get_running_loop()
         result: asyncio.Future[QuiesceError | None] = loop.create_future()
 
         def set_result(error: QuiesceError | None) -> None:
-            self._checking = False
+            self._checking.discard(repository)
             if not result.done():
                 result.set_result(error)
 
@@ -157,7 +174,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
             with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
                 loop.call_soon_threadsafe(set_result, error)
 
-        self._checking = True
+        self._checking.add(repository)
         threading.Thread(target=probe_repository, name="repository", daemon=True).start()
         if (error := await result) is not None:
             refused = isinstance(error, RepositoryChanged | RepositoryNotEncrypted)
@@ -187,7 +204,7 @@ class SnapshotRunner(CheckpointWorker[node_pb2.SnapshotProgress]):
         async with self._start_lock:
             await self._kill_worker(self._build_worker_error("another request for a snapshot replaced this one"))
             lease_id = self._check_lease_owner(request)
-            worker = await WorkerProcess.start(self._node_id, arguments, SNAPSHOT)
+            worker = await self._start_worker(arguments, SNAPSHOT)
             self._running, self._worker_lease = (request.epoch, worker), lease_id
         trace = trace_steps("quiesce-node", request.snapshot_id, f"node {self._node_id}: snapshot")
         try:
@@ -292,7 +309,7 @@ class VerificationWorker(CheckpointWorker[ContentIdProgress]):
         ]
         async with self._start_lock:
             await self._kill_worker(self._build_worker_error("another request for verification replaced this one"))
-            worker = await WorkerProcess.start(self._node_id, arguments, VERIFICATION)
+            worker = await self._start_worker(arguments, VERIFICATION)
             self._running = request.epoch, worker
         watch = asyncio.create_task(self._kill_when_lease_ends(request.epoch, worker))
         try:

@@ -11,7 +11,18 @@ from nodes.service.validation import check_index_key_bytes, may_exceed_index_key
 from nodes.store.schema import DatabaseSchema
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import WriteRequest, WriteResponse
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.calls import Context
+
+_MAX_RESERVE_WRITE_BYTES = 256 << 10
+
+
+def may_use_reserve(request: WriteRequest) -> bool:
+    """Return whether a write is accepted on a full disk: a small one of a coordinator, or one without operations.
+
+    The latter only settles a sequence number, and its client waits for that.
+    """
+    return not request.operations or (request.database == SYSTEM and request.ByteSize() <= _MAX_RESERVE_WRITE_BYTES)
 
 
 class WriteHandler:
@@ -27,7 +38,7 @@ class WriteHandler:
         """Check a call with writes. This does not need its message, which may be large.
 
         Raises:
-            WrongCluster, NotLeader, NoLeader, Overloaded, DiskFull: it would be refused.
+            WrongCluster, NotLeader, NoLeader, Overloaded: it would be refused.
         """
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()
@@ -55,6 +66,6 @@ class WriteHandler:
             # This may decode all documents.
             await asyncio.wrap_future(self._threads.submit(check_index_key_bytes, schema, request))
         (outcome,) = await self._proposals.propose_writes(
-            [encoded], needs_space=bool(request.operations), timeout_s=timeout_s
+            [encoded], may_use_reserve=may_use_reserve(request), timeout_s=timeout_s
         )
         return raise_on_failure(outcome).write

@@ -7,15 +7,19 @@ import os
 import re
 import shutil
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from rocksdict import (
     AccessType,
     BlockBasedIndexType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
     Checkpoint,
+    CompactOptions,
     DBCompressionType,
     DBRecoveryMode,
     IngestExternalFileOptions,
@@ -44,13 +48,43 @@ FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES)
 CACHE_BYTES = 64 * MEBIBYTE
 # Total size of the memtables of all column families.
 MEMTABLE_BYTES = 32 * MEBIBYTE
-WAL_BYTES = 64 * MEBIBYTE
+# The sizes of memtables, tables and compactions follow the space that the node keeps free for them, up to this amount.
+FULL_WORKSPACE_BYTES = 1 << 30
+# RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
+_LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
 _LINK_ATTEMPTS = 5
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
 _WAL_LENGTH_INFIX = ".first-"
 
 Batch = WriteBatch
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
+# The lines of the property `rocksdb.sstables`. `live_files` does not tell the column family of a table.
+_TABLE_LISTING = re.compile(r"^--- level (\d+) |^ \d+:(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
+
+
+class KeyRange(NamedTuple):
+    """The keys of a column family from `begin` up to, but not including, `end`."""
+
+    family: str
+    begin: bytes
+    end: bytes
+
+    def contains(self, key: bytes) -> bool:
+        """Return whether a key of the same column family is in the range."""
+        return self.begin <= key < self.end
+
+    def overlaps(self, table: Table) -> bool:
+        """Return whether a table of the same column family may have keys in the range."""
+        return table.first_key < self.end and self.begin <= table.last_key
+
+
+class Table(NamedTuple):
+    """A table file of RocksDB."""
+
+    level: int
+    size_bytes: int
+    first_key: bytes
+    last_key: bytes
 
 
 class Cursor:
@@ -77,6 +111,8 @@ class Engine:
             `create_unsynced_checkpoint`.
         strict_wal: the directory is a complete checkpoint, so every record in its WAL must be valid. Otherwise the WAL
             is read up to the first invalid record, and the Raft log has the rest.
+        workspace_bytes: the free space for flushes and compactions. With less of it, they are smaller.
+        compactions_paused: begin without automatic compactions.
 
     Raises:
         DirectoryInUse: the directory is open in another process or in another object.
@@ -84,18 +120,39 @@ class Engine:
         DiskFailed: a disk operation failed, or the disk is full.
     """
 
-    def __init__(self, directory: Path, *, read_only: bool = False, strict_wal: bool = False) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        read_only: bool = False,
+        strict_wal: bool = False,
+        workspace_bytes: int = FULL_WORKSPACE_BYTES,
+        compactions_paused: bool = False,
+    ) -> None:
         self.directory = directory
+        self.closed = False
+        # The most that the memtables hold together.
+        self.memtable_bytes = _compute_memtable_bytes(workspace_bytes)
+        self.compactions_paused = compactions_paused
+        # The ranges that were deleted, each with the sequence number after its write. The compactor takes them out.
+        self.deleted_ranges: deque[tuple[KeyRange, int]] = deque()
+        self._unwritten_ranges: list[KeyRange] = []
+        # The tables of each column family, and the number of RocksDB's version that they belong to.
+        self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
         self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
         cache = Cache(CACHE_BYTES)
-        families = {name: _build_options(cache, large_memtable=name in (RECORDS, INDEXES)) for name in FAMILIES}
+        families = {
+            name: _build_options(cache, workspace_bytes, large_memtable=name in (RECORDS, INDEXES)) for name in FAMILIES
+        }
+        for family_options in families.values():
+            family_options.set_disable_auto_compactions(compactions_paused)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
         if read_only:
             _replace_wal_link_with_copy(directory)
         check_manifest(directory)
-        options = _build_options(cache, large_memtable=False)
+        options = _build_options(cache, workspace_bytes, large_memtable=False)
         if read_only:
             # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
             options.set_max_file_opening_threads(1)
@@ -210,6 +267,7 @@ class Engine:
     def delete_range(self, batch: Batch, family: str, begin: bytes, end: bytes) -> None:
         """Add the deletion of a range to a batch. Keys that the batch puts later are kept."""
         batch.delete_range(begin, end, self._handles[family])
+        self._unwritten_ranges.append(KeyRange(family, begin, end))
 
     def write(self, batch: Batch, *, wal: bool = True) -> None:
         """Write a batch atomically. It survives a crash of the process, but a power failure only after `sync`."""
@@ -221,6 +279,8 @@ class Engine:
             self._db.write(batch, options)
         except Exception as error:
             raise translate_rocksdb_error(error, "writing", self.directory) from error
+        while self._unwritten_ranges:
+            self.deleted_ranges.append((self._unwritten_ranges.pop(), self.get_sequence_number()))
 
     def sync(self) -> None:
         """Make everything written durable."""
@@ -230,8 +290,76 @@ class Engine:
     def flush(self) -> None:
         """Write the memtables of all column families to files, durably."""
         with self.translate_errors("flushing"):
-            for name in FAMILIES:
-                self._families[name].flush(True)
+            for family in list(self._families.values()):
+                family.flush(True)
+
+    # --- space. Any thread may call these methods, also while the engine is closed: it then has no tables.
+
+    def list_tables(self, family: str) -> Sequence[Table]:
+        """Return the tables of a column family."""
+        version = self._read_number(family, "current-super-version-number")
+        cached_version, tables = self._tables.get(family, (None, ()))
+        if version != cached_version and (column_family := self._families.get(family)) is not None:
+            tables = list(_parse_tables(column_family.property_value("rocksdb.sstables") or ""))
+            self._tables[family] = version, tables
+        return tables
+
+    def list_table_names(self) -> set[str]:
+        """Return the file names of the tables of all column families. The engine must be open."""
+        with self.translate_errors("reading"):
+            return {Path(table["name"]).name for table in self._db.live_files()}
+
+    def get_base_level(self, family: str) -> int:
+        """Return the level into which level 0 is compacted."""
+        return self._read_number(family, "base-level")
+
+    def get_oldest_view_sequence(self) -> int:
+        """Return the sequence number of the oldest state that has snapshots."""
+        return self._read_number(RECORDS, "oldest-snapshot-sequence")
+
+    def is_compacting(self) -> bool:
+        """Return whether a compaction is running."""
+        return self._read_number(RECORDS, "num-running-compactions") > 0
+
+    def measure_memtable_bytes(self) -> int:
+        """Return the size of the data that a flush would write."""
+        return sum(self._read_number(family, "cur-size-all-mem-tables") for family in FAMILIES)
+
+    def measure_pinned_bytes(self) -> int:
+        """Return the size of the tables that only open iterators still need."""
+        return sum(
+            max(0, self._read_number(name, "total-sst-files-size") - self._read_number(name, "live-sst-files-size"))
+            for name in FAMILIES
+        )
+
+    def set_compactions_paused(self, paused: bool) -> None:
+        """Stop or continue automatic compactions. A running one finishes. Holds the interpreter lock briefly."""
+        for name, family in list(self._families.items()):
+            # Tables gather in level 0 during a pause. They must not stall a write, which holds the interpreter lock.
+            backlog = sum(table.level == 0 for table in self.list_tables(name))
+            options = {
+                "disable_auto_compactions": str(paused).lower(),
+                "level0_slowdown_writes_trigger": str(_LEVEL_0_SLOWDOWN_TABLES + backlog),
+                "level0_stop_writes_trigger": str(_LEVEL_0_STOP_TABLES + backlog),
+            }
+            # On a full disk RocksDB cannot write its file of options. They take effect anyway.
+            with contextlib.suppress(DiskFailed, DamagedStore), self.translate_errors("setting options"):
+                family.set_options(options)
+        self.compactions_paused = paused
+
+    def compact_range(self, key_range: KeyRange) -> None:
+        """Compact a range, also during a pause, without the interpreter lock. rocksdict reports no failure of it."""
+        options = CompactOptions()
+        # An automatic compaction may have moved a deletion to the last level while a view still needed the data.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        if (family := self._families.get(key_range.family)) is not None:
+            family.compact_range(key_range.begin, key_range.end, options)
+
+    def _read_number(self, family: str, name: str) -> int:
+        column_family = self._families.get(family)
+        return 0 if column_family is None else column_family.property_int_value(f"rocksdb.{name}") or 0
+
+    # --- copies
 
     def create_checkpoint(self, directory: Path) -> None:
         """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
@@ -289,7 +417,7 @@ class Engine:
     def open_table_writer(self, path: Path) -> SstFileWriter:
         """Return a writer for a table file. Keys must be written in ascending order."""
         with self.translate_errors("writing"):
-            writer = SstFileWriter(_build_options(None, large_memtable=False))
+            writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
             writer.open(str(path))
         return writer
 
@@ -305,6 +433,7 @@ class Engine:
 
         Snapshots and iterators that are still in use stay readable. They keep the files open until they are released.
         """
+        self.closed = True
         for cursor in list(self._cursors):
             cursor.close()
         self._handles.clear()
@@ -390,16 +519,34 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
     return DamagedStore(path=path, detail=text or type(error).__name__)
 
 
-def _build_options(cache: Cache | None, *, large_memtable: bool) -> Options:
+def _parse_tables(listing: str) -> Iterator[Table]:
+    level = 0
+    for level_number, size, first_key, last_key in _TABLE_LISTING.findall(listing):
+        if level_number:
+            level = int(level_number)
+        else:
+            yield Table(level, int(size), bytes.fromhex(first_key), bytes.fromhex(last_key))
+
+
+def _compute_memtable_bytes(workspace_bytes: int) -> int:
+    return min(MEMTABLE_BYTES, workspace_bytes // 4)
+
+
+def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable: bool) -> Options:
+    memtable_bytes = _compute_memtable_bytes(workspace_bytes)
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     options.set_paranoid_checks(True)
     options.set_compression_type(DBCompressionType.lz4())
-    options.set_write_buffer_size(MEMTABLE_BYTES // 4 if large_memtable else 2 * MEBIBYTE)
+    options.set_write_buffer_size(memtable_bytes // (4 if large_memtable else 16))
     options.set_max_write_buffer_number(3)
-    options.set_db_write_buffer_size(MEMTABLE_BYTES)
-    options.set_max_total_wal_size(WAL_BYTES)
+    options.set_db_write_buffer_size(memtable_bytes)
+    options.set_max_total_wal_size(2 * memtable_bytes)
+    # With these sizes, a compaction takes about half of the workspace at most.
+    options.set_target_file_size_base(workspace_bytes // 16)
+    options.set_max_bytes_for_level_base(workspace_bytes // 4)
+    options.set_max_compaction_bytes(workspace_bytes // 2)
     # RocksDB reads the whole manifest at every start.
     options.set_max_manifest_file_size(MEBIBYTE)
     options.set_max_background_jobs(2)
@@ -407,7 +554,7 @@ def _build_options(cache: Cache | None, *, large_memtable: bool) -> Options:
     options.set_max_open_files(512)
     options.set_bytes_per_sync(MEBIBYTE)
     options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(4 * MEBIBYTE)
+    options.set_max_log_file_size(memtable_bytes // 8)
     table = BlockBasedOptions()
     table.set_block_size(16 << 10)
     table.set_bloom_filter(10, False)

@@ -55,6 +55,11 @@ class StoreState(Struct, frozen=True):
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
 
     @property
+    def dropped_databases(self) -> int:
+        """How many databases were ever dropped. Their ids are never used again."""
+        return self.next_database - 1 - len(self.databases)
+
+    @property
     def has_checksums(self) -> bool:
         """Whether the rolling checksums cover all records."""
         return self.checksummed_from == b""

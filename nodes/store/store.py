@@ -20,7 +20,7 @@ from pathlib import Path
 
 from rocksdict import RdictIter, Snapshot
 
-from nodes.store.engine import Batch, Engine, close_on_error
+from nodes.store.engine import FULL_WORKSPACE_BYTES, Batch, Engine, close_on_error
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
 from quiesce.errors import DamagedStore, StoreClosed, build_disk_error
@@ -66,7 +66,7 @@ class Store:
 
     @property
     def engine(self) -> Engine:
-        """The RocksDB directory in use. Only for the applier."""
+        """The RocksDB directory in use. Only the applier may write to it."""
         return self._published.generation.engine
 
     def open_view(self) -> StoreView:
@@ -85,6 +85,15 @@ class Store:
                 iterators = iterators or published.generation.engine.open_scan_iterators()
         directory = published.generation.engine.directory
         return StoreView(published.snapshots, iterators, published.state, directory, _UnpinCallback(self, published))
+
+    def close_spare_iterators(self) -> None:
+        """Close the iterators that no view uses. They keep the tables that existed when they were opened."""
+        spare_iterators = self._published.spare_iterators
+        with self._lock:
+            unused_iterators = spare_iterators.copy()
+            spare_iterators.clear()
+        # Outside the lock, because the last iterator deletes files.
+        unused_iterators.clear()
 
     def commit(self, batch: Batch, state: StoreState) -> None:
         """Write a batch that leads to `state`, and publish the state to readers."""
@@ -239,11 +248,20 @@ class _UnpinCallback:
 
 
 class StoreFileSystem:
-    """The real file system, and RocksDB on it. Disk errors raise DiskFailed."""
+    """The real file system, and RocksDB on it. Disk errors raise DiskFailed. For the arguments see `Engine`."""
+
+    def __init__(self, workspace_bytes: int = FULL_WORKSPACE_BYTES, *, compactions_paused: bool = False) -> None:
+        self._workspace_bytes = workspace_bytes
+        self._compactions_paused = compactions_paused
 
     def open_engine(self, directory: Path, *, strict_wal: bool = False) -> Engine:
         """Open a RocksDB directory, and create it if it is missing. Raises the same errors as Engine."""
-        return Engine(directory, strict_wal=strict_wal)
+        return Engine(
+            directory,
+            strict_wal=strict_wal,
+            workspace_bytes=self._workspace_bytes,
+            compactions_paused=self._compactions_paused,
+        )
 
     def make_directory(self, directory: Path) -> None:
         """Create a directory and its missing parents."""

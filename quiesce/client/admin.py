@@ -323,6 +323,11 @@ class AsyncAdmin:
         request = arguments.build_message(node_pb2.DeleteCheckpointRequest, epoch=epoch, fence=fence)
         await self._call_node(node_id, lambda node: node.node.DeleteCheckpoint, request, "deleting the checkpoint")
 
+    async def release_space(self, node_id: int) -> node_pb2.ReleaseSpaceResponse:
+        """End the views and remove the checkpoints that hold disk space on a node. Return their numbers."""
+        request = node_pb2.ReleaseSpaceRequest()
+        return await self._call_node(node_id, lambda node: node.node.ReleaseSpace, request, "releasing space")
+
     async def get_client_latency(
         self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
     ) -> GetClientLatencyResponse:

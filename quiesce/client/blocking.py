@@ -245,6 +245,7 @@ class Admin(Blocking[AsyncAdmin]):
     compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
     record_verification = make_blocking_method(AsyncAdmin.record_verification)
     delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
+    release_space = make_blocking_method(AsyncAdmin.release_space)
     get_client_latency = make_blocking_method(AsyncAdmin.get_client_latency)
     set_worker_rate = make_blocking_method(AsyncAdmin.set_worker_rate)
     transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)

@@ -17,7 +17,7 @@ from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
-from quiesce.rpc.tls import TrustedAuthorities
+from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
 from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.record_pb2 import ScanRequest
 
@@ -191,7 +191,13 @@ def _to_typed_error(
 def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
     """Return the useful part of gRPC's long message."""
     if "certificate has expired" in detail:
-        return "its certificate has expired"
+        # OpenSSL uses these words for every link of the chain.
+        ends_s = read_authority_ends(Path(credentials["ca"] or ""))
+        if not ends_s or min(ends_s) > time.time():
+            return "its certificate has expired"
+        if max(ends_s) > time.time():
+            return f"its certificate has expired, or the old authority in {credentials['ca']} has issued it"
+        return f"the certificate authority in {credentials['ca']} has expired. Replace it: `quiesce certs rotate`"
     if "CERTIFICATE_VERIFY_FAILED" in detail:
         return "its certificate is not from the trusted authority"
     if "WRONG_VERSION_NUMBER" in detail:

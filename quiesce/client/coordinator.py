@@ -175,7 +175,8 @@ class AsyncCoordinatorClient(Generic[Stub]):
                 page: Any = await self._call_with_failover(select_method, request, operation)
             except DeadlineExceeded as error:
                 # A list changes nothing, so its outcome is not in doubt: the caller can simply try again.
-                detail, addresses = "the coordinator did not finish the request", ", ".join(self._addresses)
+                detail = "the coordinator did not finish the request. `quiesce status` shows what is wrong"
+                addresses = ", ".join(self._addresses)
                 raise Unavailable(addresses=addresses, seconds=error.fields.get("seconds"), detail=detail) from None
             pages.append(page)
             if not page.next_page_token:
@@ -528,9 +529,14 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             )
         ).pins
 
-    async def list_repositories(self, repository: str = "") -> builtins.list[snapshot_pb2.RepositoryStatus]:
-        """Return the expected and the actual protection of one repository of the coordinator; empty: of all."""
-        request = arguments.build_message(snapshot_pb2.ListRepositoriesRequest, repository=repository)
+    async def list_repositories(
+        self, repository: str = "", *, measure: bool = False
+    ) -> builtins.list[snapshot_pb2.RepositoryStatus]:
+        """Return the expected and the actual protection of one repository of the coordinator; empty: of all.
+
+        With `measure`, also return the stored bytes.
+        """
+        request = arguments.build_message(snapshot_pb2.ListRepositoriesRequest, repository=repository, measure=measure)
         pages = await self._fetch_all_pages(lambda stub: stub.ListRepositories, request, "listing the repositories")
         return [status for page in pages for status in page.repositories]
 

@@ -54,6 +54,16 @@ class TrustedAuthorities:
             raise FileUnusable(file=self.path, detail=f"it contains no certificate: {error}") from None
 
 
+def read_authority_ends(path: Path) -> list[int]:
+    """Return when each authority in a file expires, in Unix seconds. The list is empty if the file cannot be read."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(path)
+    except OSError:
+        return []
+    return [ssl.cert_time_to_seconds(str(authority["notAfter"])) for authority in context.get_ca_certs()]
+
+
 def warn_reload_failed(error: Exception) -> None:
     """Log that changed files cannot be used."""
     logging.getLogger(__name__).warning("changed certificates are not used yet, but those from before: %s", error)

@@ -43,7 +43,7 @@ _UNSUPPORTED_STATEMENTS = {
     "REVOKE": "the shell's `quiesce users` manages users",
     "REBUILD INDEX": "indexes are always up to date",
     "OPTIMIZE": "",
-    "REPAIR": "the shell's `quiesce check` examines a node, CHECK DATABASE the records",
+    "REPAIR": "CHECK DATABASE examines the records; for a node, see the shell's `quiesce check --help`",
     "COMPARE": "quiesce_core.orientdb.compare_exports compares two exports",
     "FREEZE": "a backup needs no freeze here",
     "RELEASE": "a backup needs no freeze here",
@@ -54,7 +54,7 @@ _UNSUPPORTED_STATEMENTS = {
     "JS": "",
     "CONFIG": "",
     "ALTER DATABASE": "",
-    "LOAD SCRIPT": "`quiesce console FILE` runs a script",
+    "LOAD SCRIPT": "give the file of the script to `quiesce console`",
     "LIVE": "",
 }
 # Unsupported clauses, which can occur anywhere in a statement.

@@ -139,6 +139,8 @@ class NodeStatus(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
     SUPPORTED_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -167,6 +169,10 @@ class NodeStatus(_message.Message):
     version: _builtins.str
     certificate_expires_ms: _builtins.int
     """When the certificate of this node expires. 0: it has none."""
+    authority_expires_ms: _builtins.int
+    """When the first of the authorities in the chain of that certificate expires. 0: not known."""
+    certificate_name: _builtins.str
+    """The common name in that certificate."""
     supported_level: _builtins.int
     """The highest level that this node supports. 0: version 0.1.0, whose level is 1."""
     clock_ms: _builtins.int
@@ -225,6 +231,8 @@ class NodeStatus(_message.Message):
         history: _abc.Iterable[Global___StateChange] | None = ...,
         disk: Global___DiskSpace | None = ...,
         certificate_expires_ms: _builtins.int = ...,
+        authority_expires_ms: _builtins.int = ...,
+        certificate_name: _builtins.str = ...,
         supported_level: _builtins.int = ...,
         cluster_level: Global___ClusterLevel | None = ...,
         clock_ms: _builtins.int = ...,
@@ -238,7 +246,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allows_soft_drain", b"allows_soft_drain", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_checksums", b"has_checksums", "history", b"history", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "serving", b"serving", "staging", b"staging", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,24 +312,134 @@ class DiskSpace(_message.Message):
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    BALLAST_BYTES_FIELD_NUMBER: _builtins.int
+    DROPPED_BYTES_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
     reserve_bytes: _builtins.int
-    """The free space that the node keeps. Below it, the node accepts no writes, and leads only if no other node can."""
+    """The free space that the node keeps. Below it, the node accepts no writes, and leads only if no other node can.
+    It is `disk_reserve`, or more if a compaction needs more.
+    """
     full: _builtins.bool
+    ballast_bytes: _builtins.int
+    """The size of the ballast file. 0: there is none."""
+    dropped_bytes: _builtins.int
+    """About how many bytes of dropped data await their compaction."""
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceHolder]:
+        """What keeps dropped data on the disk, or any old tables on a full disk. At most ten, checkpoints first."""
+
     def __init__(
         self,
         *,
         free_bytes: _builtins.int = ...,
         reserve_bytes: _builtins.int = ...,
         full: _builtins.bool = ...,
+        ballast_bytes: _builtins.int = ...,
+        dropped_bytes: _builtins.int = ...,
+        holders: _abc.Iterable[Global___SpaceHolder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["free_bytes", b"free_bytes", "full", b"full", "reserve_bytes", b"reserve_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballast_bytes", b"ballast_bytes", "dropped_bytes", b"dropped_bytes", "free_bytes", b"free_bytes", "full", b"full", "holders", b"holders", "reserve_bytes", b"reserve_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiskSpace: _TypeAlias = DiskSpace  # noqa: Y015
+
+@_typing.final
+class SpaceHolder(_message.Message):
+    """A view or a checkpoint that keeps tables which the store no longer needs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SpaceHolder._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: SpaceHolder._Kind.ValueType  # 0
+        KIND_VIEW: SpaceHolder._Kind.ValueType  # 1
+        """A scan, a query or an export."""
+        KIND_BACKUP: SpaceHolder._Kind.ValueType  # 2
+        """The checkpoint of a backup."""
+        KIND_TRANSFER: SpaceHolder._Kind.ValueType  # 3
+        """The checkpoint of a state transfer to another node."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: SpaceHolder.Kind.ValueType  # 0
+    KIND_VIEW: SpaceHolder.Kind.ValueType  # 1
+    """A scan, a query or an export."""
+    KIND_BACKUP: SpaceHolder.Kind.ValueType  # 2
+    """The checkpoint of a backup."""
+    KIND_TRANSFER: SpaceHolder.Kind.ValueType  # 3
+    """The checkpoint of a state transfer to another node."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    kind: Global___SpaceHolder.Kind.ValueType
+    name: _builtins.str
+    """The client's address for a view, the epoch for a backup, and the checkpoint's id for a state transfer."""
+    age_ms: _builtins.int
+    """How long a view has been open."""
+    bytes: _builtins.int
+    """About how many bytes it keeps. Other holders may keep the same bytes."""
+    def __init__(
+        self,
+        *,
+        kind: Global___SpaceHolder.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+        age_ms: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "bytes", b"bytes", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SpaceHolder: _TypeAlias = SpaceHolder  # noqa: Y015
+
+@_typing.final
+class ReleaseSpaceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSpaceRequest: _TypeAlias = ReleaseSpaceRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseSpaceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VIEWS_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    views: _builtins.int
+    """How many views were ended, and how many checkpoints were removed."""
+    checkpoints: _builtins.int
+    def __init__(
+        self,
+        *,
+        views: _builtins.int = ...,
+        checkpoints: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoints", b"checkpoints", "views", b"views"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSpaceResponse: _TypeAlias = ReleaseSpaceResponse  # noqa: Y015
 
 @_typing.final
 class StateChange(_message.Message):

@@ -122,6 +122,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.FromString,
                 _registered_method=True)
+        self.ReleaseSpace = channel.unary_unary(
+                '/quiesce.v1.Node/ReleaseSpace',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceResponse.FromString,
+                _registered_method=True)
         self.ComputeContentId = channel.unary_stream(
                 '/quiesce.v1.Node/ComputeContentId',
                 request_serializer=quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.SerializeToString,
@@ -276,6 +281,13 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReleaseSpace(self, request, context):
+        """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ComputeContentId(self, request, context):
         """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
         stops.
@@ -396,6 +408,11 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.DeleteCheckpoint,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.SerializeToString,
+            ),
+            'ReleaseSpace': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseSpace,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceResponse.SerializeToString,
             ),
             'ComputeContentId': grpc.unary_stream_rpc_method_handler(
                     servicer.ComputeContentId,
@@ -861,6 +878,33 @@ class Node:
             '/quiesce.v1.Node/DeleteCheckpoint',
             quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseSpace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/ReleaseSpace',
+            quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.ReleaseSpaceResponse.FromString,
             options,
             channel_credentials,
             insecure,

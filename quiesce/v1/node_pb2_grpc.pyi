@@ -85,6 +85,8 @@ class NodeStub:
     """
     DeleteCheckpoint: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteCheckpointRequest, _node_pb2.DeleteCheckpointResponse]
     """Only on the node with the lease. Removes the checkpoint of an epoch."""
+    ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
+    """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
     ComputeContentId: _grpc.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]
     """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
     stops.
@@ -157,6 +159,8 @@ class NodeAsyncStub(NodeStub):
     """
     DeleteCheckpoint: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteCheckpointRequest, _node_pb2.DeleteCheckpointResponse]  # type: ignore[assignment]
     """Only on the node with the lease. Removes the checkpoint of an epoch."""
+    ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
+    """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
     ComputeContentId: _aio.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]  # type: ignore[assignment]
     """Verification: computes the content id of this node's checkpoint of an epoch. If the call is cancelled, the worker
     stops.
@@ -322,6 +326,14 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.DeleteCheckpointResponse, _abc.Awaitable[_node_pb2.DeleteCheckpointResponse]]:
         """Only on the node with the lease. Removes the checkpoint of an epoch."""
+
+    @_abc_1.abstractmethod
+    def ReleaseSpace(
+        self,
+        request: _node_pb2.ReleaseSpaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.ReleaseSpaceResponse, _abc.Awaitable[_node_pb2.ReleaseSpaceResponse]]:
+        """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
 
     @_abc_1.abstractmethod
     def ComputeContentId(

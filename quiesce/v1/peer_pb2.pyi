@@ -30,7 +30,7 @@ class PeerHello(_message.Message):
     """What the nodes of one cluster send each other through their internal ports, and what the log contains. Clients do not
     need it. How these messages travel: see docs/formats/internal-port.md.
 
-    The first message of each connection: what is called, and who calls.
+    The first message of each connection: what is called, who calls, and whom.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -89,6 +89,7 @@ class PeerHello(_message.Message):
     FROM_NODE_ID_FIELD_NUMBER: _builtins.int
     FROM_ADDRESS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    TO_NODE_ID_FIELD_NUMBER: _builtins.int
     method: Global___PeerHello.Method.ValueType
     cluster_id: _builtins.str
     """With METHOD_MEET: the name of the cluster, because a new cluster has no id yet."""
@@ -99,6 +100,8 @@ class PeerHello(_message.Message):
     """
     level: _builtins.int
     """The highest command level that the caller supports. 0: version 0.1.0, whose level is 1."""
+    to_node_id: _builtins.int
+    """The node that the caller expects at this address. Any other node refuses the call. 0: a version before 0.3.0."""
     def __init__(
         self,
         *,
@@ -107,10 +110,11 @@ class PeerHello(_message.Message):
         from_node_id: _builtins.int = ...,
         from_address: _builtins.str = ...,
         level: _builtins.int = ...,
+        to_node_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "from_address", b"from_address", "from_node_id", b"from_node_id", "level", b"level", "method", b"method"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "from_address", b"from_address", "from_node_id", b"from_node_id", "level", b"level", "method", b"method", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -123,10 +127,19 @@ class RaftBatch(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
+    REFUSES_WRITES_FIELD_NUMBER: _builtins.int
+    DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
+    RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
     """The sender's disk is full. It should lead only if no other node can."""
+    refuses_writes: _builtins.bool
+    """The sender refuses the writes of clients, because disks are full. If it leads, its followers may use their reserve."""
+    dropped_databases: _builtins.int
+    """How many databases were ever dropped in the sender's state. A follower with fewer may use its reserve to catch up."""
+    reserve_exhausted: _builtins.bool
+    """The sender has used up its reserve, so it has no space even for sessions and backups."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -137,10 +150,13 @@ class RaftBatch(_message.Message):
         messages: _abc.Iterable[_builtins.bytes] | None = ...,
         clock_ms: _builtins.int = ...,
         disk_full: _builtins.bool = ...,
+        refuses_writes: _builtins.bool = ...,
+        dropped_databases: _builtins.int = ...,
+        reserve_exhausted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,22 +27,26 @@ class ListRepositoriesRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    MEASURE_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """Only this repository. Empty: all."""
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     page_token: _builtins.str
     """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    measure: _builtins.bool
+    """Also return `stored_bytes`. For this, the coordinator lists the objects of each repository."""
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        measure: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_response_bytes", b"max_response_bytes", "measure", b"measure", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -103,10 +107,16 @@ class RepositoryStatus(_message.Message):
     ERROR_REASON_FIELD_NUMBER: _builtins.int
     ERROR_FIELDS_FIELD_NUMBER: _builtins.int
     KITS_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    ADDRESS_WITH_PROFILE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
     error_reason: _builtins.str
     """Why the repository is refused: the reason and the fields of the error. Empty: it can be used."""
+    stored_bytes: _builtins.int
+    """The size of all snapshots in the storage. Missing without `measure`, or if the listing fails or takes over 10 s."""
+    address_with_profile: _builtins.str
+    """`address` with the profile whose credentials the coordinator uses, if it has one."""
     @_builtins.property
     def expected(self) -> _node_pb2.RepositoryProtection:
         """What the cluster remembers. Without an id, the address is new, and this is the minimum."""
@@ -131,12 +141,16 @@ class RepositoryStatus(_message.Message):
         error_reason: _builtins.str = ...,
         error_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         kits: Global___KitReceipts | None = ...,
+        stored_bytes: _builtins.int | None = ...,
+        address_with_profile: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "expected", b"expected", "kits", b"kits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes", "actual", b"actual", "expected", b"expected", "kits", b"kits", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual", b"actual", "address", b"address", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "kits", b"kits", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes", "actual", b"actual", "address", b"address", "address_with_profile", b"address_with_profile", "error_fields", b"error_fields", "error_reason", b"error_reason", "expected", b"expected", "kits", b"kits", "name", b"name", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__stored_bytes: _TypeAlias = _typing.Literal["stored_bytes"]  # noqa: Y015
+    _WhichOneofArgType__stored_bytes: _TypeAlias = _typing.Literal["_stored_bytes", b"_stored_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stored_bytes) -> _WhichOneofReturnType__stored_bytes | None: ...
 
 Global___RepositoryStatus: _TypeAlias = RepositoryStatus  # noqa: Y015
 

@@ -1,7 +1,8 @@
 """Failpoints: named points at which a test can kill or suspend a process. In production they do nothing.
 
 `QUIESCE_FAILPOINT` in the environment of a process selects one. `node.drained` ends the process by SIGKILL at that
-point, like a power failure. `node.drained@FILE` creates FILE and waits until FILE is removed, for a minute at most.
+point, like a power failure. `node.drained:SIGTERM` sends this signal instead, and continues. `node.drained@FILE`
+creates FILE and waits until FILE is removed, for a minute at most.
 `tests/deaths` lists the failpoints and tests each of them.
 """
 
@@ -15,21 +16,22 @@ from pathlib import Path
 ENVIRONMENT = "QUIESCE_FAILPOINT"
 _MAX_PAUSE_S = 60.0
 _point, _, _file = os.environ.get(ENVIRONMENT, "").partition("@")
+_point, _, _signal_name = _point.partition(":")
 
 
 def hit_failpoint(name: str) -> None:
     """Die or wait here, if the environment selects this failpoint."""
+    global _point  # noqa: PLW0603 — a failpoint acts only once
     if name != _point:
         return
+    _point = ""
     if _file:
         _pause_until_file_removed(Path(_file))
     else:
-        os.kill(os.getpid(), signal.SIGKILL)
+        os.kill(os.getpid(), signal.Signals[_signal_name or "SIGKILL"])
 
 
 def _pause_until_file_removed(file: Path) -> None:
-    global _point  # noqa: PLW0603 — a process waits only once
-    _point = ""
     file.touch()
     deadline_s = time.monotonic() + _MAX_PAUSE_S
     while file.exists() and time.monotonic() < deadline_s:

@@ -25,7 +25,7 @@ from quiesce.addresses import split_address
 from quiesce.errors import AddressInUse
 from quiesce.limits import METRICS_CONNECTIONS
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
-from quiesce_core.server.tls import read_certificate_expiry_s
+from quiesce_core.server.tls import read_certificate_expiry
 
 # Shorter than the ten seconds that Prometheus waits for an answer.
 _COLLECT_TIMEOUT_S = 8.0
@@ -76,10 +76,9 @@ class _EventLoopCollector(Collector):
                 return await self._collect()
 
         metrics = asyncio.run_coroutine_threadsafe(collect_with_timeout(), self._loop).result(_COLLECT_TIMEOUT_S + 1)
-        if (expires_s := read_certificate_expiry_s()) is not None:
-            metrics.append(
-                build_unlabeled_gauge(CERTIFICATE_EXPIRES, "When the certificate of this daemon expires", expires_s)
-            )
+        if expires_ms := read_certificate_expiry().chain_expires_ms:
+            help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
+            metrics.append(build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000))
         return metrics
 
     def describe(self) -> Iterable[Metric]:

@@ -58,7 +58,7 @@ def send_spans(service: str, snapshot_id: str, spans: Sequence[Span]) -> None:
 
 def _post_spans(url: str, service: str, snapshot_id: str, spans: Sequence[Span]) -> None:
     # Imported late, because most daemons send no traces.
-    from quiesce_core.daemon.http_post import post_json
+    from quiesce_core.daemon.http_client import post_json
 
     headers = _parse_env_pairs("OTEL_EXPORTER_OTLP_HEADERS") | _parse_env_pairs("OTEL_EXPORTER_OTLP_TRACES_HEADERS")
     try:

@@ -26,7 +26,13 @@ _ATTEMPTS, _PAUSE_S = 5, 1.0
 
 
 def open_copy_target(
-    address: str, lock_days: int, *, create: bool, remedy: str, expected: Protection = ANY_PROTECTION
+    address: str,
+    lock_days: int,
+    *,
+    create: bool,
+    remedy: str,
+    expected: Protection = ANY_PROTECTION,
+    opener: Callable[..., Repository] = open_repository,
 ) -> Repository:
     """Open the repository that receives copies.
 
@@ -39,16 +45,17 @@ def open_copy_target(
         create: create it with these locks if it is missing.
         remedy: how the operator can allow shorter locks, for the error.
         expected: what the cluster remembers about it.
+        opener: opens it, with the arguments of `open_repository`.
 
     Raises:
         CopyLessProtected: the target has shorter locks.
         RepositoryUnusable: as in `open_repository`.
     """
     try:
-        target = open_repository(address, expected=expected)
+        target = opener(address, expected=expected)
     except RepositoryMissing:
         inherited_protection = expected._replace(lock_days=max(expected.lock_days, lock_days))
-        target = open_repository(address, create=create, expected=inherited_protection)
+        target = opener(address, create=create, expected=inherited_protection)
     if target.protection.lock_days < lock_days:
         raise CopyLessProtected(
             repository=address, actual=target.protection.lock_days, expected=lock_days, remedy=remedy

@@ -97,6 +97,7 @@ def open_repository(
     expected: Protection = ANY_PROTECTION,
     key: str | KeyFile = "",
     has_waiting_clients: Callable[[], bool] = lambda: True,
+    wrap_store: Callable[[ObjectStore], ObjectStore] = lambda store: store,
 ) -> Repository:
     """Open a repository. With `create`, a repository is created if the place is empty.
 
@@ -108,6 +109,7 @@ def open_repository(
         expected: the protection that the repository must have.
         key: a key of the repository, or a key file or recovery kit. The default is the file in QUIESCE_KEY_FILE.
         has_waiting_clients: see `DirectoryStore`.
+        wrap_store: returns the storage to use, given the real one. The coordinator adds deadlines with it.
 
     Raises:
         RepositoryLocked: the repository is encrypted, and the key is missing or wrong.
@@ -120,7 +122,7 @@ def open_repository(
         DamagedObject: the format file of the repository was changed.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
-    objects = open_store(location, has_waiting_clients)
+    objects = wrap_store(open_store(location, has_waiting_clients))
     key_file = key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
     has_format_file = True
     try:
@@ -144,7 +146,7 @@ def open_repository(
     if pinned and protection not in pinned:
         detail = (
             f"the recovery kit says that it is {pinned[0]}, but it is {protection}. Find out who changed it. If the "
-            "change is intended, name it with --repository in `quiesce kit write`"
+            "change is intended, write the kit again with --repository: see `quiesce kit write --help`"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if protection.encrypted:

@@ -201,6 +201,14 @@ class RepositoryStatistics:
     unused_bytes: int
 
 
+def measure_stored_bytes(repository: Repository) -> int:
+    """Return `stored_bytes` of `read_statistics`. This only lists objects, and reads none."""
+    other_objects = (
+        info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
+    )
+    return sum(info.size for info in (*repository.list_packs().values(), *other_objects))
+
+
 def read_statistics(
     repository: Repository, progress: Callable[[int, int], None] = lambda _done, _total: None
 ) -> RepositoryStatistics:

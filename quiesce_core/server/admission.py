@@ -49,7 +49,13 @@ from quiesce.rpc.error_status import abort_call, to_grpc_status
 from quiesce_core._native import MessageShape
 from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context
-from quiesce_core.server.measurements import MethodCounts, RecentLatencies, RequestCounts
+from quiesce_core.server.measurements import (
+    IS_CLIENT_CALL,
+    MethodCounts,
+    RecentLatencies,
+    RequestCounts,
+    is_client_request,
+)
 
 AdmissionCheck = Callable[[Context], None] | None
 Item = TypeVar("Item", bound=Message)
@@ -166,6 +172,7 @@ class AdmissionControl:
             request = response = None
             try:
                 request = await self._admit_and_read_request(context, access, admit)
+                IS_CLIENT_CALL.set(is_client_request(request))
                 # The handler may change the request.
                 limit = get_max_response_bytes(request)
                 response = await handler(request, context)

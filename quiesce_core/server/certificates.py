@@ -8,6 +8,7 @@ change. The name of the daemon is the common name.
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,7 +23,8 @@ from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.server.signed_tokens import get_dns_names
+from quiesce_core.server.expiry import CertificateExpiry
+from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names
 
 _AUTHORITY_KEY = "ca.key"
 _AUTHORITY_NAME = "Quiesce certificate authority"
@@ -127,7 +129,7 @@ def compute_fingerprints(certificates: bytes) -> list[str]:
         {
             certificate.fingerprint(hashes.SHA256()).hex()
             for certificate in x509.load_pem_x509_certificates(certificates)
-            if _get_common_name(certificate.subject) == _AUTHORITY_NAME
+            if get_common_name(certificate.subject) == _AUTHORITY_NAME
         }
     )
 
@@ -141,7 +143,7 @@ def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
     )  # fmt: skip
     certificate = (
-        _build_unsigned_certificate(name, name, key.public_key(), _AUTHORITY_DAYS)
+        _build_unsigned_certificate(name, name, key.public_key(), datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
@@ -173,21 +175,29 @@ def issue_certificate(
         authority_directory: the directory of the certificate authority.
         name: the name of the daemon, such as `node-1`.
         directory: where the files are written.
-        days: how long the certificate is valid.
+        days: how long the certificate is valid. It never outlasts the authority.
         hosts: further DNS names, for clients that check the address.
 
     Raises:
         InvalidRequest: the name is not valid.
-        FileUnusable: the authority cannot be read, or the files cannot be written.
+        FileUnusable: the authority cannot be read or has expired, or the files cannot be written.
     """
     if _NAME.fullmatch(name) is None:
         raise InvalidRequest(detail=f"`{name}` is not a name of lower-case letters, digits and hyphens, such as node-1")
     authority_key, issuer, _ = _read_authorities(authority_directory)
+    now = datetime.now(UTC)
+    if issuer.not_valid_after_utc <= now:
+        raise FileUnusable(
+            file=authority_directory / AUTHORITY,
+            detail=f"the certificate authority expired {issuer.not_valid_after_utc:%Y-%m-%d}. Create a new one: "
+            f"`{format_rotate_command(authority_directory)}`",
+        )
+    expires = now + min(timedelta(days=days), issuer.not_valid_after_utc - now)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     certificate = (
-        _build_unsigned_certificate(subject, issuer.subject, key.public_key(), days)
+        _build_unsigned_certificate(subject, issuer.subject, key.public_key(), expires)
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(host) for host in (DNS_NAME, *hosts)]), critical=False)
         .add_extension(x509.ExtendedKeyUsage(key_usages), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -198,6 +208,19 @@ def issue_certificate(
     write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
     write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
     return read_certificate_info(directory / CERTIFICATE)
+
+
+def format_rotate_command(directory: Path) -> str:
+    """Return the command that replaces the authority in a directory."""
+    return shlex.join(["quiesce", "certs", "rotate", "--directory", str(directory)])
+
+
+def read_daemon_expiry(directory: Path) -> CertificateExpiry:
+    """Return when the certificate in the directory of a daemon expires, and its authority. Raises FileUnusable."""
+    try:
+        return compute_expiry(read_file(directory / CERTIFICATE), read_file(directory / AUTHORITY))
+    except ValueError as error:
+        raise FileUnusable(file=directory, detail=f"a file in it contains no certificate: {error}") from None
 
 
 def read_certificate_info(path: Path) -> CertificateInfo:
@@ -211,30 +234,24 @@ def read_certificate_info(path: Path) -> CertificateInfo:
     except ValueError as error:
         raise FileUnusable(file=path, detail=f"it contains no certificate: {error}") from None
     return CertificateInfo(
-        _get_common_name(certificate.subject),
+        get_common_name(certificate.subject),
         get_dns_names(certificate),
-        _get_common_name(certificate.issuer),
+        get_common_name(certificate.issuer),
         certificate.not_valid_after_utc,
     )
 
 
-def _get_common_name(name: x509.Name) -> str:
-    attributes = name.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(attributes[0].value) if attributes else ""
-
-
 def _build_unsigned_certificate(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, expires: datetime
 ) -> x509.CertificateBuilder:
-    now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCK_SKEW)
-        .not_valid_after(now + timedelta(days=days))
+        .not_valid_before(datetime.now(UTC) - _CLOCK_SKEW)
+        .not_valid_after(expires)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 

@@ -18,13 +18,10 @@ from pathlib import Path
 from quiesce.errors import FileUnusable
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import INSECURE_VARIABLE, Credentials, find_default_credentials, is_insecure_by_default
-from quiesce.text import DAY_MS
 
 # The files in the directory of a daemon, with the names that cert-manager for Kubernetes uses.
 AUTHORITY, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
-# Users are warned this long before a certificate expires.
-EXPIRY_WARNING_MS = 30 * DAY_MS
 _TOKEN_REFRESH_S = 300.0
 
 

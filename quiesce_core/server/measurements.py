@@ -11,6 +11,7 @@ import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +19,7 @@ import grpc
 import grpc.aio
 
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.calls import Context
 
 
@@ -143,6 +145,13 @@ _LATENCY_CODES = {OK, grpc.StatusCode.CANCELLED.name, grpc.StatusCode.DEADLINE_E
 # The upper bounds of the histogram. Each of them is a time series for each method and node.
 BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0)
 _clock = time.monotonic
+# Whether the latency of the running call counts. Its handler sets this after it has read the request.
+IS_CLIENT_CALL: ContextVar[bool] = ContextVar("is_client_call", default=True)
+
+
+def is_client_request(request: Any) -> bool:
+    """Return whether the latency of a request counts. A coordinator must not measure its own calls."""
+    return getattr(request, "database", "") != SYSTEM
 
 
 class MethodCounts:
@@ -179,7 +188,7 @@ class MethodCounts:
             finally:
                 now = _clock()
                 self.count_requests(code, now - started_s)
-                if latencies is not None and code in _LATENCY_CODES:
+                if latencies is not None and code in _LATENCY_CODES and IS_CLIENT_CALL.get():
                     latencies.record_latency(now - started_s, now)
 
         return measure_call

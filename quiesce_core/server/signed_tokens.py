@@ -7,9 +7,9 @@ no secret besides their certificates, and can call each other while the cluster 
 from __future__ import annotations
 
 import base64
+import functools
 import hashlib
 import time
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 
 from quiesce.errors import FileUnusable, NotAuthenticated, QuiesceError
 from quiesce.rpc.tls import DNS_NAME
+from quiesce_core.server.expiry import CertificateExpiry
 
 # A token is valid for this time. The clocks of daemons may differ by _LEEWAY_S.
 _TOKEN_TTL_S = 600
@@ -61,7 +62,7 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     try:
         (chain,) = jwt.get_unverified_header(token)["x5c"]
         certificate = x509.load_der_x509_certificate(base64.b64decode(chain))
-        _verify_certificate(certificate, x509.load_pem_x509_certificates(authorities))
+        chain_expires_s = _verify_certificate(certificate, x509.load_pem_x509_certificates(authorities))
         if DNS_NAME not in get_dns_names(certificate):
             # The authority of a company may issue certificates for many purposes.
             raise NotAuthenticated(detail=f"the certificate of the caller lacks the DNS name `{DNS_NAME}`")
@@ -71,9 +72,15 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
         raise
     except (jwt.PyJWTError, ValueError, KeyError, TypeError) as error:
         raise NotAuthenticated(detail=f"the token of a daemon is not valid: {error}") from None
-    names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    name = str(names[0].value) if names else "daemon"
-    return name, min(claims["exp"] + _LEEWAY_S, certificate.not_valid_after_utc.timestamp())
+    return get_common_name(certificate.subject) or "daemon", min(claims["exp"] + _LEEWAY_S, chain_expires_s)
+
+
+def read_token_expiry_ms(token: str) -> int:
+    """Return when a signed token says that it expires, in Unix milliseconds. 0: it is the token of a user."""
+    try:
+        return int(jwt.decode(token, options={"verify_signature": False})["exp"]) * 1000
+    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+        return 0
 
 
 def compute_authority_fingerprints(authorities: bytes) -> list[str]:
@@ -94,16 +101,61 @@ def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
     return tuple(names.get_values_for_type(x509.DNSName))
 
 
-def _verify_certificate(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> None:
-    now = time.time()
-    if not certificate.not_valid_before_utc.timestamp() <= now <= certificate.not_valid_after_utc.timestamp():
+@functools.lru_cache(maxsize=4)
+def compute_expiry(chain: bytes, authorities: bytes) -> CertificateExpiry:
+    """Return when the first certificate in `chain` expires, and its authorities. Both arguments have the format PEM.
+
+    An authority that has not issued the certificate does not count, such as the old one during a rotation.
+
+    Raises:
+        ValueError: an argument contains no certificate.
+    """
+    certificate, *intermediates = x509.load_pem_x509_certificates(chain)
+    issuers = _find_issuers(certificate, [*intermediates, *x509.load_pem_x509_certificates(authorities)])
+    return CertificateExpiry(
+        get_common_name(certificate.subject),
+        int(certificate.not_valid_after_utc.timestamp() * 1000),
+        min((int(issuer.not_valid_after_utc.timestamp() * 1000) for issuer in issuers), default=0),
+    )
+
+
+def get_common_name(name: x509.Name) -> str:
+    """Return the common name in the subject or the issuer of a certificate. Empty: it has none."""
+    attributes = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    return str(attributes[0].value) if attributes else ""
+
+
+def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Return whether an authority has signed a certificate."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def _find_issuers(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the authority that has issued a certificate, the issuer of that one, and so on."""
+    candidates = [authority for authority in authorities if _is_issued_by(certificate, authority)]
+    if not candidates:
+        return []
+    # A renewed authority keeps its key, and the file may contain both of its certificates.
+    issuer = max(candidates, key=lambda authority: authority.not_valid_after_utc)
+    return [issuer, *_find_issuers(issuer, [authority for authority in authorities if authority not in candidates])]
+
+
+def _verify_certificate(certificate: x509.Certificate, authorities: list[x509.Certificate]) -> float:
+    """Return when the first link of a certificate's chain expires, in Unix seconds. Raises NotAuthenticated."""
+    issuers = _find_issuers(certificate, authorities)
+    if not issuers:
+        raise NotAuthenticated(detail="the certificate of the caller is from another authority")
+    # If both end at the same time, name the authority: a new certificate would not help.
+    link = min(*issuers, certificate, key=lambda link: link.not_valid_after_utc)
+    if link.not_valid_after_utc.timestamp() < time.time():
+        name = "the certificate of the caller" if link is certificate else "the certificate authority"
+        raise NotAuthenticated(detail=f"{name} expired {link.not_valid_after_utc:%Y-%m-%d}")
+    if time.time() < certificate.not_valid_before_utc.timestamp():
         raise NotAuthenticated(
-            detail=f"the certificate of the caller expired {certificate.not_valid_after_utc:%Y-%m-%d}"
+            detail=f"the certificate of the caller is not valid before {certificate.not_valid_before_utc:%Y-%m-%d}"
         )
-    for authority in authorities:
-        try:
-            certificate.verify_directly_issued_by(authority)
-        except (ValueError, TypeError, InvalidSignature):
-            continue
-        return
-    raise NotAuthenticated(detail="the certificate of the caller is from another authority")
+    return link.not_valid_after_utc.timestamp()

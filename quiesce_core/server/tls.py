@@ -12,6 +12,7 @@ from quiesce.errors import FileUnusable, NotAuthenticated
 from quiesce.rpc.tls import read_file, warn_reload_failed
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
+from quiesce_core.server.expiry import CertificateExpiry
 
 _log = structlog.get_logger(__name__)
 # A port for clients replaces its certificate when no connection has begun for this time: see
@@ -50,19 +51,19 @@ def create_authorizer() -> Authorizer | None:
     return Authorizer(own_certificate.authorities.load_certificates)
 
 
-def read_certificate_expiry_s() -> float | None:
-    """Return when the certificate of this process expires, in Unix seconds. None: it has none, or none can be read."""
+def read_certificate_expiry() -> CertificateExpiry:
+    """Return when the certificate of this process expires. All times are 0 if it has none, or none can be read."""
     own_certificate = get_process_certificate()
     if own_certificate is None:
-        return None
+        return CertificateExpiry()
     # Imported here, because it takes 100 ms.
-    from cryptography import x509
+    from quiesce_core.server.signed_tokens import compute_expiry
 
     try:
-        certificate = x509.load_pem_x509_certificate(read_file(own_certificate.directory / CERTIFICATE))
+        chain = read_file(own_certificate.directory / CERTIFICATE)
+        return compute_expiry(chain, own_certificate.authorities.load_certificates())
     except (FileUnusable, ValueError):
-        return None
-    return certificate.not_valid_after_utc.timestamp()
+        return CertificateExpiry()
 
 
 def create_server_credentials() -> grpc.ServerCredentials | None:

@@ -21,7 +21,7 @@ def describe_omissions(manifest: Manifest) -> list[str]:
     if manifest.user_table is None:
         texts.append(
             "users, with their passwords and tokens. Only a snapshot of all databases in an encrypted repository has "
-            "them, from version 0.3.0 on. Create them again: quiesce users create"
+            "them, from version 0.3.0 on. Create them again: quiesce users create --help"
         )
     if source is None:
         texts.append("indexes that were being built or had failed, if any. Version 0.2.0 did not record their names")

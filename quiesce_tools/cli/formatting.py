@@ -119,7 +119,8 @@ def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
     """Return the latency of `reads` or `writes`; empty if there were none."""
     if not latencies or not latencies[kind]["calls"]:
         return ""
-    return ", ".join(f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
+    quantiles = (f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
+    return f"{', '.join(quantiles)} in {format_amount(latencies[kind]['calls'], 'calls')}"
 
 
 def format_job_problems(job: Job) -> str:
@@ -179,9 +180,10 @@ def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_
 
 
 class ProgressPrinter:
-    """Prints each event of a job once, and shows a progress bar while pages are written."""
+    """Shows a progress bar while pages are written. `detailed`: also each event, and progress without a terminal."""
 
-    def __init__(self, output: Output, stack: ExitStack) -> None:
+    def __init__(self, output: Output, stack: ExitStack, *, detailed: bool) -> None:
+        self._detailed = detailed
         self.job = Job()
         self._output = output
         self._printed_events = 0
@@ -192,7 +194,7 @@ class ProgressPrinter:
         if not self.job.id:
             self._output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
         self.job = response.job
-        for event in response.job.events[self._printed_events :]:
+        for event in response.job.events[self._printed_events :] if self._detailed else ():
             details = {
                 "job_id": response.job.id,
                 **fields_to_json(event, "at_ms", "step"),
@@ -200,7 +202,11 @@ class ProgressPrinter:
             }
             self._output.print_message(format_job_event(event), **details)
         self._printed_events = max(self._printed_events, len(response.job.events))
-        if response.HasField("snapshot") and response.snapshot.pages_total:
+        if (
+            response.HasField("snapshot")
+            and response.snapshot.pages_total
+            and (self._detailed or self._output.animated)
+        ):
             pages = response.snapshot
             uploaded = pages.bytes_uploaded if self._output.json else format_size(pages.bytes_uploaded)
             details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}

@@ -10,6 +10,7 @@ Every command prints through `Output`, which escapes control characters, because
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import time
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
 FORMATS = ("text", "wide", "json", "yaml")
 # The last column of a table is not cut below this width.
 _MIN_CELL_WIDTH = 8
+# A word with the spaces before it. A command counts as one word, because it must stay in one line to be pasted. It
+# stands between backticks, or at the end of the line.
+_WORD = re.compile(r" *(?:quiesce .*|(?:`[^`]*`|\S)+)")
 
 
 class Output:
@@ -104,7 +108,7 @@ class Output:
         if self.structured:
             self.print_document({"type": kind, **json_form})
         else:
-            self.print_text(text)
+            self.print_text(_wrap_for_terminal(text, self._out))
 
     def print_document(self, json_form: Mapping[str, Any]) -> None:
         """Print a part of a result as a line of JSON, or as a YAML document."""
@@ -175,9 +179,10 @@ class Output:
             self._write_json_line(self._out, {"type": "message", "text": text, **details})
         elif self._console is not None:
             # This prints above the progress bar.
+            text = _wrap_for_terminal(text, self._err)
             self._console.print(escape_control_characters(text), markup=False, highlight=False, soft_wrap=True)
         else:
-            click.echo(escape_control_characters(text), file=self._err)
+            click.echo(escape_control_characters(_wrap_for_terminal(text, self._err)), file=self._err)
 
     def confirm_loss(self, describe_loss: Callable[[], str]) -> None:
         """Tell the user what a command will destroy, and ask whether to continue. After `--yes`, do nothing.
@@ -212,6 +217,17 @@ class Output:
         if not agreed:
             click.echo("Nothing was changed.", file=self._err)
             raise click.Abort
+
+    @staticmethod
+    def prompt_user_name() -> str:
+        """Ask for the name of a user.
+
+        Raises:
+            click.UsageError: there is no terminal to ask on.
+        """
+        if not (sys.stdin and sys.stdin.isatty()):
+            raise click.UsageError("There is no terminal to ask for the user on. Add the name to the command.")
+        return str(click.prompt("User", err=True))
 
     @staticmethod
     def prompt_password(question: str, *, confirm: bool = False) -> str:
@@ -257,7 +273,8 @@ class Output:
         if self.json:
             self.print_json_error(error.reason(), str(error), error.exit_code, error.fields)
         else:
-            click.echo(f"quiesce: {type(error).__name__}: {escape_to_single_line(str(error))}", file=self._err)
+            line = f"quiesce: {type(error).__name__}: {escape_to_single_line(str(error))}"
+            click.echo(_wrap_for_terminal(line, self._err), file=self._err)
 
     def print_json_error(self, reason: str, text: str, exit_code: int, fields: Mapping[str, str] | None = None) -> None:
         """Print an error as JSON."""
@@ -303,6 +320,31 @@ def _can_prompt_password() -> bool:
     except OSError:
         return bool(sys.stdin and sys.stdin.isatty())
     return True
+
+
+def _wrap_for_terminal(text: str, stream: IO[str]) -> str:
+    if not stream.isatty():
+        return text
+    width = shutil.get_terminal_size().columns
+    return "\n".join(wrap_sentences(line, width) for line in text.split("\n"))
+
+
+def wrap_sentences(line: str, width: int) -> str:
+    """Break a line of sentences between words, because a terminal breaks it anywhere.
+
+    A line that does not begin like a sentence or an error stays as it is: it may be a command, or data.
+    """
+    if measure_width(line) <= width or not (line[0].isupper() or line.startswith("quiesce: ")):
+        return line
+    first_word, *words = _WORD.findall(line)
+    lines = [first_word]
+    for word in words:
+        # A word that fits in no line stays beside its label.
+        if measure_width(lines[-1] + word) <= width or measure_width(word) > width:
+            lines[-1] += word
+        else:
+            lines.append(f"  {word.lstrip()}")
+    return "\n".join(lines)
 
 
 def measure_width(text: str) -> int:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Self
 
-from rich.console import Console
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.measure import Measurement
 from rich.progress import BarColumn, ProgressColumn, Task, TextColumn, TimeRemainingColumn
 from rich.progress import Progress as Bars
 from rich.table import Column
@@ -30,11 +33,25 @@ class _AmountColumn(ProgressColumn):
         return Text(text)
 
 
-class _DetailsColumn(ProgressColumn):
-    """Further values. The end of the text is cut if the line is full, so that a bar always has one line."""
+@dataclass(frozen=True, slots=True)
+class _FittingDetails:
+    """As many values as fit. A number that is cut would be wrong."""
 
-    def render(self, task: Task) -> Text:
-        return Text(task.fields["facts"], no_wrap=True, overflow="ellipsis")
+    values: list[str]
+
+    def __rich_measure__(self, console: Console, options: ConsoleOptions) -> Measurement:
+        return Measurement(0, cell_len("  ".join(self.values)))
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        lines = ("  ".join(self.values[:count]) for count in range(len(self.values), 0, -1))
+        yield Text(next((line for line in lines if cell_len(line) <= options.max_width), ""), no_wrap=True)
+
+
+class _DetailsColumn(ProgressColumn):
+    """Further values. The last ones are left out if the line is full, so that a bar always has one line."""
+
+    def render(self, task: Task) -> _FittingDetails:
+        return _FittingDetails(task.fields["facts"])
 
 
 class BarProgress:
@@ -49,7 +66,7 @@ class BarProgress:
             _DetailsColumn(),
             console=console,
         )
-        self._task = self._bars.add_task(title, total=total, facts="")
+        self._task = self._bars.add_task(title, total=total, facts=[])
         self._details: dict[str, object] = {}
 
     def __enter__(self) -> Self:
@@ -66,5 +83,5 @@ class BarProgress:
             self._task,
             completed=done,
             total=total,
-            facts=escape_to_single_line("  ".join(format_progress_details(self._details))),
+            facts=list(map(escape_to_single_line, format_progress_details(self._details))),
         )

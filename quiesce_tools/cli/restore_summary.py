@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 from typing import Any
 
@@ -88,9 +89,12 @@ class RestoreSummary:
         names = escape_to_single_line(", ".join(self._list_policy_names()))
         if self.options.dry_run:
             return f"Policies to be restored, and paused: {names}."
+        resume_commands = (
+            f"quiesce policies resume {escape_to_single_line(shlex.quote(name))}" for name in self._list_policy_names()
+        )
         return (
             f"Policies restored, and paused: {names}.\n"
-            "Check their repositories, then resume each policy: quiesce policies resume NAME"
+            f"Check their repositories, then resume them: {' && '.join(resume_commands)}"
         )
 
     def _list_omissions(self) -> list[str]:
@@ -102,7 +106,7 @@ class RestoreSummary:
         if self.manifest.user_table is not None and not self.plan.with_users:
             texts.append(
                 f"users, with their passwords and tokens ({self._explain_missing_users()}). "
-                "Create new ones: quiesce users create"
+                "Create new ones: quiesce users create --help"
             )
         return [
             *texts,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -10,20 +11,22 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
-from quiesce.errors import QuiesceError, UnknownRepository
+from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.v1.backup_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot import decode_manifest
-from quiesce_tools.json_forms import fields_to_json, job_to_json, summary_to_json
+from quiesce_core.snapshot.history import Lineage
+from quiesce_tools.json_forms import fields_to_json, job_to_json, protection_to_json, summary_to_json
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
     build_impact_headline,
+    build_repositories_headline,
     build_restore_headline,
     build_retention_headline,
     extend_due_times,
@@ -39,31 +42,72 @@ _JOBS_IN_MENU = 50
 
 @dataclass(slots=True)
 class SnapshotInventory:
-    """The snapshots in all repositories of the policies and of the known backups."""
+    """The snapshots in the repositories of the coordinator. Repositories are given by name."""
 
-    snapshots: list[SnapshotSummary]
-    # The name of each snapshot's repository, by id, or its address if no policy names it. Empty: the default.
-    repositories: dict[str, str]
-    # The errors of repositories that cannot be read.
-    repository_errors: dict[str, QuiesceError]
-    # The addresses of the repositories by name, as far as backups tell them.
-    addresses: dict[str, str] = field(default_factory=dict)
+    # The default repository is the first.
+    repositories: dict[str, RepositoryStatus]
+    # By repository and snapshot id. A repository that cannot be read has no entry.
+    snapshots: dict[str, dict[str, SnapshotSummary]] = field(default_factory=dict)
+    repository_errors: dict[str, QuiesceError] = field(default_factory=dict)
 
-    def select_by_cluster(self, cluster_id: str | None) -> list[SnapshotSummary]:
-        """Return the snapshots of one cluster, the newest first. A damaged one may belong to any cluster.
+    def select_by_history(self, lineage: Lineage | None) -> list[SnapshotSummary]:
+        """Return the snapshots of a cluster and its ancestors, the newest first. A damaged one may be of any cluster.
 
         None: the cluster is unknown. Then all snapshots count.
         """
-        matching = (
-            snapshot for snapshot in self.snapshots if cluster_id is None or snapshot.cluster_id in ("", cluster_id)
-        )
-        return sorted(matching, key=lambda snapshot: snapshot.log_position.time_ms, reverse=True)
+        ids = {snapshot_id for snapshots in self.snapshots.values() for snapshot_id in snapshots}
+        best_copies = (self.snapshots[self._choose_repository(snapshot_id)][snapshot_id] for snapshot_id in ids)
+        matching = (copy for copy in best_copies if lineage is None or not copy.cluster_id or lineage.includes(copy))
+        return sorted(matching, key=lambda snapshot: (snapshot.log_position.time_ms, snapshot.id), reverse=True)
+
+    def list_intact_copies(self, snapshot_id: str) -> list[str]:
+        """Return the repositories that have a snapshot without known damage."""
+        return [
+            name
+            for name in self.repositories
+            if (copy := self.snapshots.get(name, {}).get(snapshot_id)) is not None and not copy.damage
+        ]
+
+    def _choose_repository(self, snapshot_id: str) -> str:
+        names = self.list_intact_copies(snapshot_id)
+        return names[0] if names else next(name for name, copies in self.snapshots.items() if snapshot_id in copies)
+
+    def format_restore_command(self, snapshot: SnapshotSummary) -> str:
+        """Return the command that restores a snapshot. Empty: it is damaged, or its address is not known."""
+        address = self.repositories[self._choose_repository(snapshot.id)].address_with_profile
+        command = ["quiesce", "restore", snapshot.id, "--repository", address, "--data", "restored"]
+        return shlex.join(command) if address and not snapshot.damage else ""
 
     def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
-        """Return a snapshot as JSON, with the name and the address of its repository."""
-        repository = self.repositories[snapshot.id]
-        address = self.addresses.get(repository, repository if "/" in repository else "")
-        return {**summary_to_json(snapshot), "place": repository, "repository": address}
+        """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
+        repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
+        return {**summary_to_json(snapshot), "repository": repository, "copies": copies}
+
+    def repository_to_json(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
+        """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
+        status, snapshots = self.repositories[name], self.select_by_history(lineage)
+        stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
+
+        def describe_copies(policy: Policy) -> dict[str, Any]:
+            newest = next((snapshot for snapshot in snapshots if snapshot.policy == policy.spec.name), None)
+            return {
+                "policy": policy.spec.name,
+                "source": _list_repository_names(policy)[0],
+                "snapshots": sum(snapshot.policy == policy.spec.name for snapshot in stored),
+                "has_newest": newest is None or name in self.list_intact_copies(newest.id),
+            }
+
+        return {
+            "name": name,
+            "address": status.address_with_profile,
+            "readable": name in self.snapshots,
+            "stored_bytes": status.stored_bytes if status.HasField("stored_bytes") else None,
+            **(protection_to_json(status.actual) if status.HasField("actual") else {}),
+            "snapshots": len(stored),
+            "newest_ms": stored[0].log_position.time_ms if stored else 0,
+            "policies": [policy.spec.name for policy in policies if _list_repository_names(policy)[0] == name],
+            "copies": [describe_copies(policy) for policy in policies if name in _list_repository_names(policy)[1:]],
+        }
 
 
 class BackupReader:
@@ -77,13 +121,19 @@ class BackupReader:
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 
-    async def read_overview(self, cluster_id: str | None, zone: ZoneInfo) -> dict[str, Any]:
+    async def read_overview(self, lineage: Lineage | None, zone: ZoneInfo) -> dict[str, Any]:
         """Return the policies with their calendars, the snapshots, and the latest backups."""
         now_ms = clock_ms()
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
         inventory = await self._build_inventory(policies, jobs)
-        snapshots = inventory.select_by_cluster(cluster_id)
+        snapshots = inventory.select_by_history(lineage)
         newest = find_newest_snapshot(snapshots)
+        calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
+        offered = [
+            snapshot
+            for rank, snapshot in enumerate(snapshots)
+            if rank < STATUS_SNAPSHOTS or snapshot is newest or snapshot.log_position.time_ms > calendar_start_ms
+        ]
         visible_policies = policies[:STATUS_POLICIES]
         due = await asyncio.gather(*(self._list_due_times(policy, now_ms) for policy in visible_policies))
         names = {policy.spec.name for policy in policies}
@@ -106,8 +156,14 @@ class BackupReader:
             }
 
         return {
-            "answer": build_restore_headline(policies, snapshots, now_ms, inventory.repository_errors),
+            "answer": build_restore_headline(snapshots, inventory.repository_errors),
             "newest": newest and newest.id,
+            "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
+            "list_commands": [
+                shlex.join(["quiesce", "snapshots", "--repository", status.address_with_profile])
+                for status in inventory.repositories.values()
+                if status.address_with_profile
+            ],
             "policies": [
                 *(
                     _policy_to_json(policy) | build_calendar_row(policy.spec.name, runs)
@@ -119,6 +175,16 @@ class BackupReader:
             "snapshots": list(map(inventory.snapshot_to_json, snapshots[:STATUS_SNAPSHOTS])),
             "older": max(len(snapshots) - STATUS_SNAPSHOTS, 0),
             "jobs": [fields_to_json(job, "id", "state") for job in jobs[:_JOBS_IN_MENU]],
+        }
+
+    async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
+        """Return the repositories with their sizes, their protection and their copies."""
+        policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
+        inventory = await self._build_inventory(policies, jobs, measure=True)
+        newest = find_newest_snapshot(inventory.select_by_history(lineage))
+        return {
+            "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
+            "repositories": [inventory.repository_to_json(name, policies, lineage) for name in inventory.repositories],
         }
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
@@ -162,40 +228,42 @@ class BackupReader:
             self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
         return times_ms
 
-    async def _build_inventory(self, policies: Sequence[Policy], jobs: Sequence[Job]) -> SnapshotInventory:
+    async def _build_inventory(
+        self, policies: Sequence[Policy], jobs: Sequence[Job], *, measure: bool = False
+    ) -> SnapshotInventory:
+        try:
+            statuses = await self._snapshots.list_repositories(measure=measure)
+        except QuiesceError as error:
+            if error.retryable:
+                raise
+            # A coordinator of version 0.2.0 does not list its repositories.
+            names = {DEFAULT_REPOSITORY}.union(*map(_list_repository_names, policies))
+            statuses = [RepositoryStatus(name=name) for name in names]
+        statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
+        inventory = SnapshotInventory({status.name: status for status in statuses})
         last_job_id = next((job.id for job in jobs if job.ended_ms), "")
-        policy_repositories = {name for policy in policies for name in (policy.spec.repository, *policy.spec.copy_to)}
-        inventory = SnapshotInventory([], {}, {})
-        # The empty name is the default repository. Its copies of a snapshot come first.
-        for repository in ("", *sorted(policy_repositories - {"", DEFAULT_REPOSITORY})):
-            await self._add_to_inventory(inventory, repository, last_job_id)
-        targets = {policy.spec.name: policy.spec.repository for policy in policies}
-        for job in jobs:
-            target = targets.get(job.policy, "")
-            if inventory.repositories.get(job.snapshot_id) == target:
-                inventory.addresses.setdefault(target, job.repository)
-        # Manual backups may use other repositories.
-        job_addresses = {job.repository for job in jobs if job.state == JobState.JOB_STATE_SUCCEEDED}
-        if DEFAULT_REPOSITORY in inventory.repository_errors:
-            # Its address is unknown, so it could be asked twice.
-            return inventory
-        for address in sorted(job_addresses.difference(inventory.addresses.values())):
-            await self._add_to_inventory(inventory, address, last_job_id)
-            if isinstance(inventory.repository_errors.get(address), UnknownRepository):
-                # It is no longer in the configuration of the coordinators.
-                del inventory.repository_errors[address]
+        await asyncio.gather(*(self._add_to_inventory(inventory, status, last_job_id) for status in statuses))
         return inventory
 
-    async def _add_to_inventory(self, inventory: SnapshotInventory, repository: str, last_job_id: str) -> None:
-        try:
-            snapshots = await self._list_snapshots(repository, last_job_id)
-        except QuiesceError as error:
-            inventory.repository_errors[repository or DEFAULT_REPOSITORY] = error
+    async def _add_to_inventory(self, inventory: SnapshotInventory, status: RepositoryStatus, last_job_id: str) -> None:
+        if status.error_reason:
+            # Do not ask again: the repository may hang.
+            status_error = build_error_from_reason(status.error_reason, dict(status.error_fields))
+            if isinstance(status_error, RepositoryMissing) and not status.expected.id:
+                # No backup has created it yet.
+                inventory.snapshots[status.name] = {}
+            else:
+                inventory.repository_errors[status.name] = status_error
             return
-        inventory.snapshots += [snapshot for snapshot in snapshots if snapshot.id not in inventory.repositories]
-        inventory.repositories = (
-            dict.fromkeys((snapshot.id for snapshot in snapshots), repository) | inventory.repositories
-        )
+        if status.HasField("stored_bytes"):
+            # A size must not stand beside an older list.
+            self._snapshot_cache.pop(status.name, None)
+        try:
+            snapshots = await self._list_snapshots(status.name, last_job_id)
+        except QuiesceError as error:
+            inventory.repository_errors[status.name] = error
+        else:
+            inventory.snapshots[status.name] = {snapshot.id: snapshot for snapshot in snapshots}
 
     async def _list_snapshots(self, repository: str, last_job_id: str) -> list[SnapshotSummary]:
         """Return the snapshots of a repository. The coordinator has to read every manifest for this.
@@ -207,6 +275,11 @@ class BackupReader:
             snapshots = await self._snapshots.list(repository=repository)
             self._snapshot_cache[repository] = last_job_id, time.monotonic(), snapshots
         return [*snapshots]
+
+
+def _list_repository_names(policy: Policy) -> list[str]:
+    """Return the repository of a policy, and then those of its copies."""
+    return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]
 
 
 def _policy_to_json(policy: Policy) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The answers in the first line of the status page, and the calendar of backups. Pure functions.
 
 An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
+Answers state facts. What needs an operator is a condition of `coordinator.health`, which the page shows above them.
 """
 
 from __future__ import annotations
@@ -10,26 +11,20 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 
+from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
-from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration, format_node_ids, format_size
+from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.latency_pb2 import ClientWait
-from quiesce.v1.node_pb2 import Member, NodeRole, NodeStatus, ServingState
-from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.log_time import compute_lease_end_ms
-from quiesce_tools.json_forms import (
-    explain_blocked_level,
-    get_cluster_levels,
-    is_certificate_expiring,
-)
 
 CALENDAR_DAYS = 30
 # A run that starts this much later than planned is no missed run yet.
 _GRACE_MS = 10 * 60_000
-NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
 
 
 class Urgency(StrEnum):
@@ -52,6 +47,8 @@ class Headline:
     parts: tuple[str | int, ...]
     # Further facts that an operator should know, each with the same form.
     notes: tuple[tuple[str | int, ...], ...] = ()
+    # Shown on demand.
+    detail: str = ""
 
 
 # --- Can I restore, and to when?
@@ -64,58 +61,30 @@ def find_newest_snapshot(snapshots: Iterable[SnapshotSummary]) -> SnapshotSummar
 
 
 def build_restore_headline(
-    policies: Sequence[Policy],
-    snapshots: Sequence[SnapshotSummary],
-    now_ms: int,
-    repository_errors: Mapping[str, QuiesceError] | None = None,
+    snapshots: Sequence[SnapshotSummary], repository_errors: Mapping[str, QuiesceError] | None = None
 ) -> Headline:
-    """Return the time to which the cluster can be restored, and what is wrong with its backups.
+    """Return the time to which the cluster can be restored.
 
     `repository_errors` has the errors of repositories whose snapshots are unknown, by name.
     """
-    notes = [problem for policy in policies for problem in _describe_policy_problems(policy, now_ms)]
-    notes += [
-        (f"The snapshots in {repository} are unknown: {error.message()}",)
-        for repository, error in (repository_errors or {}).items()
-    ]
-    if damaged := [snapshot for snapshot in snapshots if snapshot.damage]:
-        more = f" Other damaged snapshots: {len(damaged) - 1}." if len(damaged) > 1 else ""
-        notes.append((f"Snapshot {damaged[0].id} is damaged: {damaged[0].damage}.{more}",))
-    if not policies:
-        notes.append(("No backup is scheduled. Create a policy: quiesce policies create",))
+    detail = " ".join(f"Repository {name}: {error.message()}" for name, error in (repository_errors or {}).items())
+    notes: list[tuple[str | int, ...]] = []
+    if damaged_count := sum(bool(snapshot.damage) for snapshot in snapshots):
+        notes.append((f"The view Snapshots lists {format_amount(damaged_count, 'snapshots')} with damage.",))
     newest = find_newest_snapshot(snapshots)
     if newest is None:
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
-        return Headline(Urgency.BAD, (text,), tuple(notes))
+        return Headline(Urgency.BAD, (text,), tuple(notes), detail)
     parts = ("Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to ", newest.log_position.time_ms)
     verified_position_ms = max(
         (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
     )
-    level = Urgency.BAD if any(policy.alarm for policy in policies) else Urgency.WARN if notes else Urgency.GOOD
+    level = Urgency.WARN if notes or detail or not newest.complete else Urgency.GOOD
     if newest.verified_ms:
         notes.append(("A test restore has verified this snapshot ", newest.verified_ms, "."))
     elif verified_position_ms:
         notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
-    else:
-        level = max(level, Urgency.WARN, key=list(Urgency).index)
-        notes.append(("No snapshot was ever verified by a test restore. Start one: quiesce drills run",))
-    return Headline(level, (*parts, "."), tuple(notes))
-
-
-def _describe_policy_problems(policy: Policy, now_ms: int) -> Iterable[tuple[str | int, ...]]:
-    name = policy.spec.name
-    if policy.paused:
-        yield (f"Policy {name} is paused.",)
-    if policy.failures:
-        count = f"The last {policy.failures} backups" if policy.failures > 1 else "The last backup"
-        yield (f"{count} of policy {name} failed: {policy.last_error}",)
-    elif 0 < policy.next_ms < now_ms - _GRACE_MS:
-        yield (f"Policy {name} is overdue since ", policy.next_ms, ".")
-    for copies in policy.copies:
-        if copies.failures:
-            yield (f"Policy {name} cannot copy its snapshots to {copies.repository}: {copies.last_error}",)
-    if policy.drill.failures:
-        yield (f"The last test restore of policy {name} failed: {policy.drill.last_error}",)
+    return Headline(level, (*parts, "."), tuple(notes), detail)
 
 
 class DayState(StrEnum):
@@ -124,6 +93,8 @@ class DayState(StrEnum):
     VERIFIED = "verified"
     MADE = "made"
     RUNNING = "running"
+    # A backup succeeded, but no repository that can be read has its snapshot.
+    UNKNOWN = "unknown"
     # A backup succeeded, and retention has deleted its snapshot.
     DELETED = "deleted"
     FAILED = "failed"
@@ -169,7 +140,7 @@ def build_calendar(
         due_times_ms: when backups were due.
         zone: the zone whose days are shown.
         now_ms: Unix milliseconds.
-        snapshots_complete: `snapshots` is complete. Otherwise a missing one counts as kept.
+        snapshots_complete: `snapshots` is complete. Otherwise the state of a missing one is unknown.
     """
     today = _to_local_date(now_ms, zone)
     days = {
@@ -212,7 +183,7 @@ def _job_to_calendar_run(
         snapshot = snapshots.get(job.snapshot_id)
         if snapshot is not None:
             return _snapshot_to_calendar_run(snapshot, job)
-        state = DayState.DELETED if snapshots_complete else DayState.MADE
+        state = DayState.DELETED if snapshots_complete else DayState.UNKNOWN
         return CalendarRun(job.started_ms, state, job.id, job.snapshot_id)
     state = DayState.RUNNING if job.state == JobState.JOB_STATE_RUNNING else DayState.FAILED
     error = job.error_message or ("cancelled" if job.state == JobState.JOB_STATE_CANCELLED else "")
@@ -232,7 +203,7 @@ def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None)
 # --- Which node is out of service, and why?
 
 
-def build_nodes_headline(nodes: NodeStatuses, now_ms: int) -> Headline:
+def build_nodes_headline(nodes: NodeStatuses) -> Headline:
     """Return which nodes do not serve clients, and why."""
     statuses = {member.node_id: status for member, status in nodes if isinstance(status, NodeStatus)}
     unreachable = [member.node_id for member, _ in nodes if member.node_id not in statuses]
@@ -245,28 +216,17 @@ def build_nodes_headline(nodes: NodeStatuses, now_ms: int) -> Headline:
     ]
     level = Urgency.NOTE if parts else Urgency.GOOD
     if unreachable:
-        parts.insert(
-            0, (f"{format_node_ids(unreachable).capitalize()} {'do' if len(unreachable) > 1 else 'does'} not answer.",)
-        )
+        # Which ones do not answer is a condition.
+        serving_count = sum(status.serving == ServingState.SERVING_STATE_SERVING for status in statuses.values())
+        parts.insert(0, (f"Nodes that serve clients: {serving_count} of {len(nodes)}.",))
         level = Urgency.WARN
     if not any(status.role == NodeRole.NODE_ROLE_LEADER for status in statuses.values()):
         reachable_voters = sum(node in statuses for node in voters)
-        reason = (
-            f"only {reachable_voters} of {len(voters)} voters answer"
-            if reachable_voters <= len(voters) // 2
-            else "no node leads"
-        )
-        parts.insert(0, (f"The cluster accepts no writes: {reason}.",))
-        level = Urgency.BAD
-    notes = [note for node, status in statuses.items() for note in _describe_node_problems(node, status, now_ms)]
-    if notes and level is not Urgency.BAD:
-        level = Urgency.WARN
-    if not_upgraded := explain_blocked_level(*get_cluster_levels(nodes), (member.node_id for member, _ in nodes)):
-        notes.append((not_upgraded,))
+        return Headline(Urgency.BAD, (f"{reachable_voters} of {len(voters)} voters answer, and none leads.",))
     if not parts:
         summary = "The node serves clients." if len(nodes) == 1 else f"All {len(nodes)} nodes serve clients."
         parts = [(f"None. {summary}",)]
-    return Headline(level, parts[0], (*parts[1:], *notes))
+    return Headline(level, parts[0], tuple(parts[1:]))
 
 
 _STATE_TEXTS = {
@@ -296,15 +256,6 @@ def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:
     )
 
 
-def _describe_node_problems(node: int, status: NodeStatus, now_ms: int) -> Iterable[tuple[str | int, ...]]:
-    """Yield what an operator has to do."""
-    if status.disk.full:
-        free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
-        yield (f"The disk of node {node} is full: {free} free, {reserved} reserved. It accepts no writes.",)
-    if is_certificate_expiring(status, now_ms):
-        yield (f"The certificate of node {node} expires at ", status.certificate_expires_ms, ". Renew it.")
-
-
 # --- What is in a snapshot, and what will be deleted next?
 
 
@@ -325,6 +276,17 @@ def build_retention_headline(plans: Mapping[str, Sequence[RetentionDecision]]) -
     return Headline(Urgency.GOOD, parts[0], tuple(parts[1:]))
 
 
+# --- Where are my backups?
+
+
+def build_repositories_headline(repositories: Sequence[str]) -> Headline:
+    """Return which repositories have the newest snapshot."""
+    if not repositories:
+        return Headline(Urgency.NOTE, ("No repository that can be read has a snapshot of this cluster.",))
+    only = "only " if len(repositories) == 1 else ""
+    return Headline(Urgency.GOOD, (f"The newest snapshot is {only}in {' and '.join(repositories)}.",))
+
+
 # --- What did the last backup cost my clients?
 
 
@@ -340,17 +302,24 @@ def build_impact_headline(job: Job | None) -> Headline:
         for kind in ("writes", "reads")
         if getattr(during, kind)
     ]
-    nothing = "No calls of clients were measured yet." if running else "Nothing: clients made no calls."
+    if running:
+        nothing = "No calls of clients were measured yet."
+    else:
+        nothing = "Nothing: clients made no calls." if job.clients.HasField("during") else "No calls were measured."
     parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
+    if calls:
+        parts.append(
+            (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
+        )
     level = Urgency.NOTE if running else Urgency.GOOD
     if job.clients.over_budget_ms:
         budget, over = format_exact_duration(job.clients.budget_ms), format_duration(job.clients.over_budget_ms / 1000)
         parts.append((f"The latency was above the budget of {budget} for {over}.",))
         level = Urgency.WARN
     if job.error_message:
-        parts.insert(0, (f"The backup failed: {job.error_message}",))
+        parts.insert(0, ("The backup failed.",))
         level = Urgency.WARN
-    return Headline(level, parts[0], tuple(parts[1:]))
+    return Headline(level, parts[0], tuple(parts[1:]), job.error_message)
 
 
 def _get_p99_us(wait: ClientWait, kind: str) -> int:

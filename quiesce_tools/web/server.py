@@ -27,6 +27,7 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from coordinator.health.rules import check_web_certificate
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DeadlineExceeded,
@@ -47,6 +48,8 @@ from quiesce.limits import (
     HTTP_TRANSFER_S,
 )
 from quiesce.rpc.credentials import Credentials
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.web.databases import (
     ORIENTDB_VERSION,
@@ -173,6 +176,7 @@ class WebServer:
         names: frozenset[str] = frozenset(),
         studio: Studio | None = None,
         coordinator: str = "",
+        expiry: CertificateExpiry = CertificateExpiry(),  # noqa: B008 - it is immutable
     ) -> None:
         # It has the rights of this process, and is only used to list the databases and to check passwords.
         self._client = client
@@ -182,7 +186,7 @@ class WebServer:
         self._host_names = {"localhost", *(name.lower() for name in names)}
         self._studio = studio
         self._files = PageFiles()
-        self._status = StatusPage(coordinator)
+        self._status = StatusPage(cluster, coordinator, expiry)
         self.sessions = WebSessions()
         self._budget = MemoryBudget(address)
         self._pool = ThreadPoolExecutor(HTTP_STATEMENTS, "quiesce-statement")
@@ -487,6 +491,26 @@ def create_https_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
+def _read_expiry(chain: bytes) -> CertificateExpiry:
+    """Return when a certificate expires, and the authorities in its file."""
+    # Imported here, because it takes 100 ms.
+    from quiesce_core.server.signed_tokens import compute_expiry
+
+    try:
+        return compute_expiry(chain, chain)
+    except ValueError:
+        # OpenSSL accepts more formats.
+        _log.warning("The end of the certificate cannot be read, so there will be no warning before it.")
+        return CertificateExpiry()
+
+
+async def _log_expiry_daily(expiry: CertificateExpiry) -> None:
+    while True:
+        for condition in check_web_certificate(expiry, clock_ms()):
+            _log.warning("%s %s", condition.summary, condition.remedy)
+        await asyncio.sleep(DAY_MS / 1000)
+
+
 async def serve_web(
     cluster: str,
     address: str,
@@ -518,12 +542,13 @@ async def serve_web(
         AddressInUse, FileUnusable: the server cannot start.
     """
     files = None if studio is None else Studio(studio)
+    expiry = CertificateExpiry() if certificate is None else _read_expiry(certificate[1])
     stop = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
     async with AsyncClient(cluster, name=f"web {address}", **credentials) as client:
         listener = open_listening_socket(address)
-        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator)
+        web = WebServer(client, cluster, address, names=names, studio=files, coordinator=coordinator, expiry=expiry)
         config = uvicorn.Config(
             web,
             http=_HeaderTimeoutProtocol,
@@ -548,6 +573,7 @@ async def serve_web(
         server = _HttpServer(config)
         serving = asyncio.create_task(server.serve([listener]))
         expiring = asyncio.create_task(web.sessions.run())
+        warning = asyncio.create_task(_log_expiry_daily(expiry))
         ready()
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait({serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -556,4 +582,5 @@ async def serve_web(
             await grpc_server.stop(SHUTDOWN_GRACE_S)
         await serving
         expiring.cancel()
+        warning.cancel()
         await web.sessions.close(SHUTDOWN_GRACE_S)

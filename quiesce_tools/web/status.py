@@ -21,6 +21,8 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
+from coordinator.health.report import fetch_health
+from coordinator.health.rules import check_web_certificate
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
@@ -29,7 +31,9 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import Member, NodeStatus
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_core.server.expiry import CertificateExpiry
+from quiesce_core.snapshot.history import Lineage
+from quiesce_tools.json_forms import fields_to_json, health_to_json
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
@@ -47,6 +51,7 @@ _PAGE_DIRECTORY = Path(__file__).with_name("page")
 _NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
 _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "backups": {"policies": [], "snapshots": [], "jobs": []},
+    "repositories": {"repositories": []},
     "job": {"job": None},
     "retention": {"decisions": {}},
 }
@@ -90,15 +95,26 @@ class PageFiles:
 
 
 class StatusPage:
-    """The JSON that the page reads. `coordinator` has the addresses of the coordinators; empty: unknown."""
+    """The JSON that the page reads.
 
-    def __init__(self, coordinator: str) -> None:
+    Args:
+        cluster: the addresses of the nodes.
+        coordinator: the addresses of the coordinators. Empty: unknown.
+        expiry: when the certificate of this server expires.
+    """
+
+    def __init__(self, cluster: str, coordinator: str, expiry: CertificateExpiry) -> None:
+        self._expiry = expiry
+        self._cluster = cluster
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
+        self._lineage: Lineage | None = None
         self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
+            ("GET", "health"): self._read_health,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
+            ("GET", "repositories"): self._read_repositories,
             ("GET", "job"): self._read_job,
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
@@ -125,13 +141,21 @@ class StatusPage:
             detail = f"No answer within {STATUS_REQUEST_S} s."
             return _build_error_response(HTTPStatus.GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", detail)
 
+    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
+        client = request.session.client
+        report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        report.conditions.extend(
+            condition.to_message() for condition in check_web_certificate(self._expiry, clock_ms())
+        )
+        return health_to_json(report)
+
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
         statuses = await client.admin.statuses()
         commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
         return {
             "cluster_id": client.cluster_id,
-            "answer": build_nodes_headline(statuses, clock_ms()),
+            "answer": build_nodes_headline(statuses),
             "nodes": [_node_to_json(member, status, commit_index) for member, status in statuses],
         }
 
@@ -141,12 +165,18 @@ class StatusPage:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
         except (ValueError, OSError):
             zone = ZoneInfo("UTC")
+        return await self._get_backup_reader(request).read_overview(await self._fetch_lineage(request), zone)
+
+    async def _read_repositories(self, request: WebRequest) -> dict[str, Any]:
+        return await self._get_backup_reader(request).read_repositories(await self._fetch_lineage(request))
+
+    async def _fetch_lineage(self, request: WebRequest) -> Lineage | None:
+        """Return the history of the cluster, because clusters may share a repository. None: no node has answered."""
         client = request.session.client
-        if client.cluster_id is None:
-            # Clusters may share a repository.
+        if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
-                await client.admin.members()
-        return await self._get_backup_reader(request).read_overview(client.cluster_id, zone)
+                self._lineage = Lineage.from_member_list(await client.admin.members())
+        return self._lineage
 
     async def _read_job(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_job(request.get_path_argument(1))
@@ -156,7 +186,7 @@ class StatusPage:
 
     async def _read_snapshot(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_snapshot_details(
-            request.get_path_argument(1), request.options.get("place", "")
+            request.get_path_argument(1), request.options.get("repository", "")
         )
 
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:

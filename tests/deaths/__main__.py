@@ -1,4 +1,4 @@
-"""`python -m tests.deaths`: kill or stop the coordinator, and kill the replica, at every named point of a backup.
+"""`python -m tests.deaths`: send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup.
 
 With `--storm 1000` this happens so often at random moments, while backups are made one after another.
 
@@ -8,8 +8,10 @@ Exit codes: 0 all that must hold did; 1 something did not.
 from __future__ import annotations
 
 import argparse
+import atexit
 import random
 import secrets
+import signal
 import sys
 import tempfile
 import time
@@ -43,22 +45,34 @@ from tests.deaths.crash_points import (
 from tests.deaths.harness import CrashHarness, InvariantViolated
 from tests.deaths.random_crashes import RandomCrashes
 from tests.scenarios.cluster import use_test_certificate
+from tests.scenarios.daemon import Daemon
+from tests.scenarios.launcher import Launcher
 
 PREFERRED = 2
 
 
 def all_cases() -> list[CrashCase]:
     """Return every death that there is."""
-    return [
+    kills = [
         *(CrashCase(point, COORDINATOR) for point in coordinator_points()),
-        *(CrashCase(point, victim) for point in coordinator_points() for victim in (*STOPPED, REPLACED)),
         *(CrashCase(point, TWICE) for point in second_death_points()),
         *(CrashCase(point, MOVING) for point in move_points()),
         *(CrashCase(point, DEGRADED) for point in DEGRADED_POINTS),
         *(CrashCase(point, REPLICA) for point in coordinator_points()),
-        *(CrashCase(point, ITSELF) for point in NODE_POINTS),
+        *(CrashCase(point, ITSELF, named=True) for point in NODE_POINTS),
         *(CrashCase(point, RETENTION) for point in RETENTION_POINTS),
         *(CrashCase(point, DRILL) for point in DRILL_POINTS),
+    ]
+    return [
+        *kills,
+        *(CrashCase(point, victim) for point in coordinator_points() for victim in (*STOPPED, REPLACED)),
+        *(CrashCase(case.point, case.victim, signal.SIGTERM) for case in kills),
+        *(
+            CrashCase(case.point, case.victim, signal.SIGTERM, named=True)
+            for case in kills
+            # The lease of a named replica does not move. Retention and drills use no replica.
+            if case.victim not in (MOVING, RETENTION, DRILL)
+        ),
     ]
 
 
@@ -71,7 +85,7 @@ def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
                 try:
                     yield dealer.deal(case)
                 except (InvariantViolated, TimeoutError, AssertionError) as error:
-                    yield f"{case.victim} at {case.point}: {error}\n{field.last_words()}"
+                    yield f"{case.label} at {case.point}: {error}\n{field.last_words()}"
                     return
 
 
@@ -105,24 +119,26 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     certificates = tempfile.TemporaryDirectory(prefix="deaths-")
     use_test_certificate(Path(certificates.name))
+    Daemon.launcher = Launcher()
+    atexit.register(Daemon.launcher.close)
     if options.storm:
         return _storm(options.storm, options.seed if options.seed is not None else secrets.randbits(32))
     cases = [
         case
         for case in all_cases()
-        if not options.names or any(name in f"{case.victim} {case.point}" for name in options.names)
+        if not options.names or any(name in f"{case.label} {case.point}" for name in options.names)
     ]
     if options.sample:
         cases = random.sample(cases, min(options.sample, len(cases)))
     print(f"deaths: {len(cases)} of {len(all_cases())}", flush=True)
     began = time.monotonic()
-    print(f"{'who dies':<19}{'at':<40}{'the job':<12}{'attempts':>8}  replica back")
+    print(f"{'who dies':<36}{'at':<40}{'the job':<12}{'attempts':>8}  replica back")
     for result in _run(cases):
         if isinstance(result, str):
             print(f"WRONG: {result}", flush=True)
             return 1
         case = result.case
-        line = f"{case.victim:<19}{case.point:<40}{result.state:<12}{result.attempts:>8}  {result.back_s:.1f} s"
+        line = f"{case.label:<36}{case.point:<40}{result.state:<12}{result.attempts:>8}  {result.back_s:.1f} s"
         print(line, flush=True)
     print(f"all that must hold held: {len(cases)} deaths in {time.monotonic() - began:.0f} s")
     return 0

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.state.leadership import TTL_MS
+from quiesce.errors import QuiesceError
 from quiesce.v1 import backup_pb2
+from tests.deaths.crash_points import BEFORE_CHOICE_POINTS
 from tests.deaths.harness import (
     JOB_ENDS_S,
     LEASE_S,
@@ -37,10 +41,24 @@ RESTART_S = 15.0
 
 @dataclass(frozen=True, slots=True)
 class CrashCase:
-    """The process that dies, and the point at which it dies."""
+    """The process that dies, and the point at which it dies. With `named`, the backup names its replica."""
 
     point: str
     victim: str
+    stop_signal: signal.Signals = signal.SIGKILL
+    named: bool = False
+
+    @property
+    def label(self) -> str:
+        """The victim, and how it ends."""
+        return self.victim + ", SIGTERM" * (self.stop_signal is signal.SIGTERM) + ", named" * self.named
+
+    @property
+    def must_succeed(self) -> bool:
+        """Whether the job must succeed. After SIGTERM it must, unless it may also fail after SIGKILL."""
+        # A request is refused if the replica that it names is down.
+        is_refused = self.named and self.victim == REPLICA and self.point in BEFORE_CHOICE_POINTS
+        return self.stop_signal is signal.SIGTERM and not is_refused
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +77,8 @@ class CrashInjector:
     def __init__(self, field: CrashHarness, preferred: int, scratch: Path) -> None:
         self._field = field
         self._preferred = preferred
+        # The replica that the backup of the current case names; 0: none.
+        self._named_node = 0
         self._file = scratch / "reached"
         # It runs only where a case needs it.
         field.cluster.coordinators[1].stop()
@@ -76,6 +96,7 @@ class CrashInjector:
         if field.leader() == self._preferred:
             with field.cluster.client() as client:
                 client.admin.transfer_leadership(0)
+        field.signal, self._named_node = case.stop_signal, self._preferred if case.named else 0
         before = {job.id for job in field.jobs()}
         back_s = {
             COORDINATOR: self._kill_coordinator,
@@ -95,7 +116,10 @@ class CrashInjector:
             raise InvariantViolated("the backup left no job")
         job = field.ended(new[0].id) if new else backup_pb2.Job(state=backup_pb2.JOB_STATE_SUCCEEDED)
         field.expect(field.all_serve, RESTART_S + LEASE_S + MARGIN_S, "every node serves again")
-        field.back_up()
+        if case.must_succeed and job.state != backup_pb2.JOB_STATE_SUCCEEDED:
+            raise InvariantViolated(f"a stop has ended the backup: {job}")
+        # After a failure, the preferred node is the first choice again only when a backup has succeeded on it.
+        field.back_up(self._preferred if field.leader() != self._preferred else 0)
         field.check_repository()
         field.check_writers()
         attempts = 1 + sum(
@@ -196,7 +220,8 @@ class CrashInjector:
         backup = self._begin()
         job_id = backup.wait_for("snapshot").id
         node = field.out()
-        field.cluster.nodes[node].kill()
+        field.send_signal(field.cluster.nodes[node])
+        field.dead(field.cluster.nodes[node], point)
         field.start(field.cluster.nodes[node])
         field.dead(coordinator, point)
         took = self._back()
@@ -213,17 +238,26 @@ class CrashInjector:
             field.expect(reached, REACHED_S, f"the coordinator at {point}")
             # If none is drained, the one that would be.
             node = field.out() or self._preferred
-            field.cluster.nodes[node].kill()
+            field.send_signal(field.cluster.nodes[node])
+        field.dead(field.cluster.nodes[node], point)
         field.start(field.cluster.nodes[node])
         return self._back_after(backup, node)
 
     def _replica_dies(self, point: str) -> float:
         field, replica = self._field, self._field.cluster.nodes[self._preferred]
-        field.restart(replica, point)
-        field.expect(lambda: field.serves(self._preferred), RESTART_S, "the replica serves before it dies")
-        # Chosen by name: one on which a backup has failed is no first choice any more.
-        backup = Backup(field.cluster, rate_limit=RATE, node_id=self._preferred)
-        if point.startswith("repository."):
+        is_in_worker = point.startswith("repository.")
+        stops_node_of_worker = is_in_worker and field.signal is signal.SIGTERM
+        field.restart(replica, f"{point}@{self._file}" if stops_node_of_worker else point)
+        field.expect(field.all_serve, RESTART_S, "the replica serves before it dies")
+        field.expect(lambda: self._named_node or self._is_first_choice(), RESTART_S, "the replica is the first choice")
+        backup = self._begin()
+        if stops_node_of_worker:
+            field.expect(self._file.exists, REACHED_S, f"the worker at {point}")
+            field.send_signal(replica)
+            field.dead(replica, point)
+            self._file.unlink()
+            field.start(replica)
+        elif is_in_worker:
             # Only the worker dies. The next worker of this node would die at the same point.
             field.expect(lambda: not backup.is_alive(), REACHED_S, f"the end of a job whose worker died at {point}")
             field.restart(replica)
@@ -231,6 +265,11 @@ class CrashInjector:
             self._field.dead(replica, point)
             field.start(replica)
         return self._back_after(backup, self._preferred)
+
+    def _is_first_choice(self) -> bool:
+        with self._field.cluster.backups() as backups, contextlib.suppress(QuiesceError):
+            return bool(backups.preview()[0].node_id == self._preferred)
+        return False
 
     def _back_after(self, backup: Backup, node: int) -> float:
         """See the replica back: the job may have it once more, but not longer than it runs."""
@@ -245,7 +284,7 @@ class CrashInjector:
 
     def _begin(self) -> Backup:
         self._field.expect(self._field.answers, 30, "a coordinator answers")
-        return Backup(self._field.cluster, rate_limit=RATE)
+        return Backup(self._field.cluster, rate_limit=RATE, node_id=self._named_node)
 
     def _back(self) -> float:
         """See the replica serve again by itself, without help."""

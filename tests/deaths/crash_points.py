@@ -36,6 +36,8 @@ def move_points() -> list[str]:
     return _both_sides(_MOVE)
 
 
+# Before the backup has chosen its replica.
+BEFORE_CHOICE_POINTS = (*_both_sides(effects.CheckRepository), "coordinator.SurveyCluster.before")
 # While a node is down, and the replica keeps serving.
 DEGRADED_POINTS = (
     "coordinator.AcquireLease.after",

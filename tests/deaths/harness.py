@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -42,13 +43,15 @@ class CrashHarness:
             coordinator_options={
                 "lease": f"{LEASE_S:g}s",
                 "recover-timeout": "30s",
-                "stall-timeout": "10s",
+                "stall-timeout": "30s",
                 "drill-directory": str(directory / "drills"),
             },
         )
         if prefer:
             self.cluster.nodes[prefer].arguments += ["--backup-priority", "10"]
         self.writers: list[RecordingWriter] = []
+        # The signal that ends a process at its point.
+        self.signal = signal.SIGKILL
         self._judged: set[str] = set()
         self._open = contextlib.ExitStack()
 
@@ -75,7 +78,7 @@ class CrashHarness:
     def start(self, daemon: Daemon, point: str = "") -> None:
         """Start a process that is to die at a point."""
         if point:
-            os.environ[ENVIRONMENT] = point
+            os.environ[ENVIRONMENT] = point if "@" in point else f"{point}:{self.signal.name}"
         try:
             daemon.start()
         finally:
@@ -85,6 +88,13 @@ class CrashHarness:
         """End a process in good order, and start it anew."""
         daemon.stop()
         self.start(daemon, point)
+
+    def send_signal(self, daemon: Daemon) -> None:
+        """Send `signal` to a process. After SIGTERM it still runs for a moment."""
+        if self.signal is signal.SIGKILL:
+            daemon.kill()
+        else:
+            os.kill(daemon.pid, self.signal)
 
     def last_words(self) -> str:
         """Return the ends of all logs, for the one who has to find out."""
@@ -141,7 +151,7 @@ class CrashHarness:
     def dead(self, daemon: Daemon, point: str) -> None:
         """See a process dead at the point that was meant."""
         self.expect(lambda: not daemon.running, REACHED_S, f"a death at {point}")
-        if daemon.exit_code != -9:
+        if daemon.exit_code != (-signal.SIGKILL if self.signal is signal.SIGKILL else 0):
             raise InvariantViolated(f"it ended with {daemon.exit_code} instead of dying at {point}:\n{daemon.tail()}")
 
     def expect(self, true: Callable[[], object], within_s: float, what: str) -> float:
@@ -168,12 +178,12 @@ class CrashHarness:
         self.expect(has, JOB_ENDS_S, f"job {job_id} at its end")
         return found[0]
 
-    def back_up(self) -> backup_pb2.Job:
+    def back_up(self, node_id: int = 0) -> backup_pb2.Job:
         """Make a backup that nothing disturbs, and see it succeed."""
         last = backup_pb2.Job()
         try:
             with self.cluster.backups() as backups:
-                for progress in backups.create():
+                for progress in backups.create(node_id=node_id):
                     last = progress.job
         except QuiesceError as error:
             raise InvariantViolated(f"the next backup failed: {error.message()}") from error

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from quiesce.errors import QuiesceError
 from tests.paths import ROOT
-from tests.scenarios.daemon import PATIENCE, Daemon, named_error
+from tests.scenarios.daemon import PATIENCE, SMALL_BALLAST, Daemon, named_error
 from tests.scenarios.launcher import Forked
 
 
@@ -38,7 +38,7 @@ def refused(answer: Answer, error: type[QuiesceError], *named: str) -> None:
 
 def user_environment() -> dict[str, str]:
     """Return the environment of a user without settings, who has the certificate of the tests."""
-    return {
+    return SMALL_BALLAST | {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("QUIESCE") or name == "QUIESCE_CERTIFICATES"

@@ -27,6 +27,10 @@ runpy.run_module("quiesce_tools" if importlib.util.find_spec("quiesce_tools") el
 """
 
 
+# By default each node would occupy 512 MiB. Older versions ignore this variable.
+SMALL_BALLAST = {"QUIESCE_NODE_DISK_BALLAST": "64KiB"}
+
+
 class Daemon:
     """`quiesce ARGUMENTS` in the background, its output in a file.
 
@@ -76,7 +80,7 @@ class Daemon:
         """Start, or start again."""
         assert not self.running, "still running"
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        environment = os.environ if self._environment is None else self._environment
+        environment = {**SMALL_BALLAST, **(os.environ if self._environment is None else self._environment)}
         with self.log.open("ab") as log:
             if self.launcher and self._is_plain and self.launcher.can_start(environment):
                 self._process = self.launcher.start(self.arguments, environment, log, log, directory=self._directory)

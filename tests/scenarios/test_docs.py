@@ -30,6 +30,7 @@ _LOOKS = re.compile(
     r"quiesce jobs watch .*|"
     r"quiesce (--context \S+ )?(audit|databases|doctor|drills|jobs|nodes|policies|snapshots)"
     r"( (list|next|show|why)\b[^;|]*| -[^;|]*)?"
+    r"|quiesce (status|doctor)( \| grep \w+)?"
 )
 _STAY = ("quiesce up", "quiesce node ", "quiesce coordinator ", "quiesce web")
 

@@ -48,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def fill(cluster: Cluster, node: int, *, leave: int) -> None:
     """Fill the disk of a node, and leave some bytes free. The node continues to write meanwhile."""
-    with (cluster.data(node) / "ballast").open("ab") as file:
+    with (cluster.data(node) / "filler").open("ab") as file:
         found = os.statvfs(file.fileno())
         size = found.f_bavail * found.f_frsize - leave
         while size > 0:
@@ -60,7 +60,7 @@ def fill(cluster: Cluster, node: int, *, leave: int) -> None:
 
 
 def make_room(cluster: Cluster, node: int) -> None:
-    (cluster.data(node) / "ballast").unlink()
+    (cluster.data(node) / "filler").unlink()
 
 
 def disk(cluster: Cluster, node: int, client: Client) -> node_pb2.DiskSpace:
@@ -152,6 +152,9 @@ def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluste
         assert daemon.failure is DiskOutOfSpace, daemon.tail()
         assert "waits until there is enough free space" in daemon.tail()
     daemon.kill()
+    # Without its ballast file, it has nothing to remove.
+    (cluster.data(node) / "ballast").unlink(missing_ok=True)
+    fill(cluster, node, leave=0)
     daemon.start()
     until(lambda: "waiting for free space on the disk" in daemon.tail(5), 30, "it waits for room")
     advanced(writers)

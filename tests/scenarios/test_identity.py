@@ -48,6 +48,20 @@ def wait_for_coordinator(cluster: Cluster, replacements: int) -> None:
     until(is_ready, 60, "the coordinator serves the new cluster")
 
 
+def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
+    """Check that the coordinator does not follow a cluster that is no descendant of its own, and apply its remedy."""
+    until(lambda: cluster.coordinator.log.read_text().count("is not followed") >= refusals, 60, "the refusal")
+    until(lambda: "restart the coordinator" in try_backup(cluster), 30, "a backup names the remedy")
+    assert "the cluster was replaced" not in cluster.coordinator.log.read_text()
+    cluster.coordinator.stop()
+    cluster.start()
+    until(lambda: quiesce("policies", "--coordinator", cluster.coordinator_address).code == 0, 30, "the coordinator")
+
+
+def try_backup(cluster: Cluster) -> str:
+    return quiesce("backup", "--coordinator", cluster.coordinator_address).error
+
+
 def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as old_client:
         write(cluster, "lost")
@@ -87,7 +101,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         # Installed again: the policy raises its alarm, and the snapshot stays.
         wipe(cluster)
         cluster.start()
-        wait_for_coordinator(cluster, 1)
+        restart_refusing_coordinator(cluster, 1)
         run(cluster, "policies", "create", "nightly", "--every", "1d", "--keep-last", "1", "--retries", "0")
         run_policy("new-history")
         assert "ALARM" in run(cluster, "policies")
@@ -104,7 +118,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         for daemon in cluster.nodes.values():
             daemon.kill()
         cluster.start()
-        wait_for_coordinator(cluster, 2)
+        restart_refusing_coordinator(cluster, 2)
         run(cluster, "policies", "resume", "nightly")
         run_policy("published")
         second = repository.find_snapshot("latest")
@@ -117,14 +131,17 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         for daemon in cluster.nodes.values():
             daemon.stop()
         survivor = cluster.data(1).rename(tmp_path / "survivor")
-        assert quiesce("salvage", str(survivor), "--data", str(cluster.data(1)), "--yes").code == 0
+        salvage = quiesce("salvage", str(survivor), "--data", str(cluster.data(1)), "--yes")
+        [hand_over] = re.findall(r"^quiesce (snapshots hand-over .*)", salvage.output, re.MULTILINE)
         del cluster.nodes[2], cluster.nodes[3]
         cluster.start()
         cluster.nodes[1].kill()
         cluster.start()
-        wait_for_coordinator(cluster, 3)
+        wait_for_coordinator(cluster, 1)
         assert back_up(cluster) == repository.find_snapshot("latest").snapshot_id
         assert len(repository.find_snapshot("latest").ancestors) == 2
+        run(cluster, *shlex.split(hand_over), "--yes")
+        run(cluster, "drills", "run")
 
 
 @pytest.mark.long

@@ -37,6 +37,8 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         advance_log_time(cluster, days=400)
         before_ms = clock_ms()
         *_, last = backups.create()
+        # No client has called meanwhile, and the calls of the coordinator do not count.
+        assert not last.job.clients.during.writes
         manifest = open_repository(cluster.repository).read_manifest(last.job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 
@@ -47,3 +49,4 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
 
         doctor = quiesce("doctor", "--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
         assert "Log time is" in doctor.output
+        assert "No backup is scheduled" in doctor.output

@@ -43,6 +43,8 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         assert shown["jobs"]["succeeded"] == 1
 
         known = exported(cluster.metrics[one] for one in (cluster.coordinator_address, *cluster.members.values()))
+        # It has no value without clients. A unit test checks it.
+        known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
             *queries,

@@ -71,6 +71,7 @@ LIMITS = {
     "MemberList.members": NODES,
     "MemberList.removed_node_ids": 10_000,
     # The file ca.crt of the node. A bundle of all public authorities has about 150.
+    "DiskSpace.holders": 10,
     "NodeStatus.authority_fingerprints": 200,
     "NodeStatus.checkpoints": 10,
     "NodeStatus.diverged_nodes": NODES,

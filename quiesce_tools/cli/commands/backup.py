@@ -36,6 +36,9 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import format_job_state, job_to_json, summary_to_json
 
+# With the lines before them and a warning, they are ten lines.
+_BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "Protection")
+
 
 @click.command(name="backup", cls=MutatingCommand)
 @click.option(
@@ -102,7 +105,7 @@ def run_backup(
 
     The replica is drained, read at one log position, and returned to service. If no replica can be drained, because a
     node is down or the cluster has only one, the backup reads a serving replica at low priority. The backup continues
-    after Ctrl-C. `quiesce jobs` shows it.
+    after Ctrl-C. `quiesce jobs` shows it. To see its steps, add `--output wide`.
     """
     drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
     with Backups(coordinator, **find_credentials(coordinator)) as backups:
@@ -153,14 +156,16 @@ def _format_eligibility(candidate: BackupCandidate) -> str:
     return "next" if candidate.eligible else "not eligible"
 
 
-def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress]) -> None:
-    """Show a job until it ends, and then its snapshot.
+def follow_backup(
+    output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False
+) -> None:
+    """Show a job until it ends, and then its snapshot. As text, this takes ten lines at most, unless it is `detailed`.
 
     Raises:
         NodesDiverged: the snapshot is published, but a node had other records than the snapshot at its log position.
     """
-    stack = ExitStack()
-    printer = ProgressPrinter(output, stack)
+    stack, detailed = ExitStack(), detailed or output.output_format != "text"
+    printer = ProgressPrinter(output, stack, detailed=detailed)
     try:
         with stack:
             for response in responses:
@@ -184,9 +189,10 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
         )
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(job.snapshot_id, repository=job.repository)
+    properties = build_snapshot_properties(details.summary)
     output.print_result(
         {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
-        format_properties(build_snapshot_properties(details.summary)),
+        format_properties(properties if detailed else {name: properties[name] for name in _BRIEF_PROPERTIES}),
     )
     if job.diverged_nodes:
         raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
@@ -270,7 +276,7 @@ def watch_job(output: Output, job_id: str, coordinator: str) -> None:
     $ quiesce jobs watch job-20261218T183000Z-3fa9c1
     """
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)))
+        follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)), detailed=True)
 
 
 @jobs_group.command("cancel", cls=MutatingCommand)

@@ -12,11 +12,13 @@ from quiesce.text import format_amount
 from quiesce_core.server.certificates import (
     add_authority,
     create_authority,
+    format_rotate_command,
     issue_certificate,
     read_certificate_info,
+    read_daemon_expiry,
     remove_old_authority,
 )
-from quiesce_core.server.daemon_certificate import CERTIFICATE
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE
 from quiesce_tools.cli.options import DIRECTORY
 from quiesce_tools.cli.output import Output, pass_output
 
@@ -74,6 +76,11 @@ def issue_daemon_certificates(
             },
             f"{directory / name}: valid until {certificate.expires:%Y-%m-%d}",
         )
+    if read_daemon_expiry(directory / names[0]).authority_ends_first:
+        output.print_message(
+            "Warning: the authority ends on that day, so no certificate can last longer. Replace it: "
+            f"`{format_rotate_command(directory)}`"
+        )
 
 
 @certs_group.command("rotate")
@@ -93,7 +100,7 @@ def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
     output.print_message(
-        f"Write the recovery kit again: `quiesce kit write FILE --certs {shlex.quote(str(directory))}`"
+        f"Write the recovery kit again, with --certs {shlex.quote(str(directory))}: see `quiesce kit write --help`"
     )
 
 
@@ -106,18 +113,22 @@ def show_certificate(output: Output, path: Path) -> None:
     $ quiesce certs show certs/node-1
     """
     certificate = read_certificate_info(path / CERTIFICATE if path.is_dir() else path)
-    remaining_days, expires = (certificate.expires - datetime.now(UTC)).days, f"{certificate.expires:%Y-%m-%d}"
+    end, remark = certificate.expires, ""
+    if (path / AUTHORITY).is_file() and (expiry := read_daemon_expiry(path)).authority_ends_first:
+        end, remark = datetime.fromtimestamp(expiry.chain_expires_ms / 1000, UTC), ". This is the end of its authority"
+    remaining_days, expires = (end - datetime.now(UTC)).days, f"{end:%Y-%m-%d}"
     output.print_result(
         {
             "name": certificate.name,
             "dns_names": list(certificate.dns_names),
             "issuer": certificate.issuer,
-            "expires_ms": int(certificate.expires.timestamp() * 1000),
+            "expires_ms": int(end.timestamp() * 1000),
         },
         f"{certificate.name}, issued by {certificate.issuer}: "
         + (
             f"valid until {expires}, {format_amount(remaining_days, 'days')}"
             if remaining_days >= 0
             else f"expired {expires}"
-        ),
+        )
+        + remark,
     )

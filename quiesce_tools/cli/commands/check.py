@@ -144,8 +144,8 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
         lines.append("No damage found.")
     else:
         lines.append(
-            "Do not start this node again. Replace it: `quiesce nodes remove`, then `quiesce nodes add` with a new id "
-            "and an empty directory."
+            "Do not start this node again. Replace it by one with a new id and an empty directory: see "
+            "`quiesce nodes remove --help`, and docs/guide/membership.md."
         )
     return lines
 

@@ -69,9 +69,10 @@ def run_drill(
     """
     if policy and (snapshot_id or repository or cluster_id):
         raise click.UsageError("Give a policy or a snapshot, not both.")
-    resolved_id = (
-        "" if policy else resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
-    )
+    # Without --cluster-id, the coordinator chooses `latest` from the history of its cluster.
+    resolved_id = snapshot_id
+    if cluster_id:
+        resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, cluster_id, repository or "")
     report = DrillReport()
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)

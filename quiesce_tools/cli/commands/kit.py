@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -74,7 +75,8 @@ def write_recovery_kit(
         raise FileUnusable(file=file, detail=detail)
     kit, now_ms = read_kit(file) if file.exists() else RecoveryKit(), clock_ms()
     if unknown_names := {*removed_names} - {repository.name for repository in kit.repositories}:
-        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see `quiesce kit show`")
+        command = f"`quiesce kit show {shlex.quote(str(file))}`"
+        raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
     authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))

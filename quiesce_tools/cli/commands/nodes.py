@@ -10,10 +10,11 @@ from typing import Any
 
 import click
 
+from coordinator.health.state import explain_blocked_level, get_cluster_levels
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
-from quiesce.text import clock_ms, escape_to_single_line, format_exact_duration, format_size, format_time
+from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
@@ -27,7 +28,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import explain_blocked_level, fields_to_json, get_cluster_levels, is_certificate_expiring
+from quiesce_tools.json_forms import fields_to_json
 
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
 
@@ -88,9 +89,6 @@ def list_nodes(output: Output, cluster: str) -> None:
             elif status.disk.full:
                 free, reserved = (format_size(size) for size in (status.disk.free_bytes, status.disk.reserve_bytes))
                 output.print_message(f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved.")
-            elif is_certificate_expiring(status, clock_ms()):
-                expires = format_time(status.certificate_expires_ms)
-                output.print_message(f"The certificate of node {member.node_id} expires at {expires}. Renew it.")
 
 
 @nodes_group.command(name="level", cls=MutatingCommand)
@@ -201,6 +199,28 @@ def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
             is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
             return lease if is_drained else None
     raise InvalidRequest(detail="the cluster has no leader now, and only the leader can end a lease. Try again later")
+
+
+@nodes_group.command("release-space", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def release_space(output: Output, node_id: int, cluster: str) -> None:
+    """End the views and checkpoints that hold disk space.
+
+    $ quiesce nodes release-space 2
+
+    Their scans, queries, exports and backups move to another node, or fail.
+    """
+    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+        response = client.admin.release_space(node_id)
+    views, checkpoints = response.views, response.checkpoints
+    output.print_result(
+        {"node_id": node_id, "views": views, "checkpoints": checkpoints},
+        f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
+        if views or checkpoints
+        else f"No view and no checkpoint holds space on node {node_id}.",
+    )
 
 
 @nodes_group.command(name="transfer-leader", cls=MutatingCommand)

@@ -55,7 +55,7 @@ from quiesce_tools.json_forms import protection_to_json
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
     "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
-    "other damaged snapshots with `quiesce snapshots delete`."
+    "other damaged snapshots: see `quiesce snapshots delete --help`."
 )
 
 
@@ -413,7 +413,8 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
     objects = _open_for_key_change(repository)[1]
     slot = f"{KEYS}/{key_id}.json"
     if slot not in {info.name for info in objects.inner.list_objects(KEYS)}:
-        raise InvalidRequest(detail=f"there is no key `{key_id}`; see `quiesce repository keys list`")
+        command = shlex.join(["quiesce", "repository", "keys", "list", repository])
+        raise InvalidRequest(detail=f"there is no key `{key_id}`; see `{command}`")
     if slot == objects.keyring.slot:
         raise InvalidRequest(detail="this command uses the key itself; use another one to remove it")
     output.confirm_loss(lambda: f"This removes key {key_id} of repository {repository}.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterable
 from contextlib import ExitStack
 from operator import attrgetter
@@ -260,7 +261,7 @@ def _restore_into_directories(
         lines = [
             f"{summary.format_headline()}, read back and compared.",
             f"{new_cluster} created in {data}.",
-            f"Start it: quiesce up --data {data}",
+            f"Start it: quiesce up --data {shlex.quote(str(data))}",
         ]
     lines += [
         f"It gets a new certificate authority, and backs up to {layout.repository}.",

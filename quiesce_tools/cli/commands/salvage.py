@@ -176,6 +176,8 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
     text = (
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
-        "If the cluster uses TLS, add --certificates with the certificate directory of this node."
+        "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
+        "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
+        f"quiesce snapshots hand-over --cluster-id id:{survivor.identity.cluster_id}"
     )
     output.print_result(result_json, text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import os
@@ -22,11 +23,15 @@ import click
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
+from coordinator.health.state import await_result_or_error
+from quiesce.client import AsyncBackups, AsyncPolicies
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms, format_rfc3339, format_size
+from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.policy_pb2 import Policy
 from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
-from quiesce_tools.cli.options import cluster_option, coordinator_option
+from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 # The end of a longer log is kept, and the beginning of other texts.
@@ -36,6 +41,8 @@ _METRICS_TIMEOUT_S = 5.0
 _JOURNAL_TIMEOUT_S = 20.0
 _SYSTEMD_UNITS = ("quiesce-node", "quiesce-coordinator")
 _HOST_FILES = ("/etc/os-release", "/proc/loadavg", "/proc/meminfo", "/proc/pressure/io", "/proc/self/mountinfo")
+_COORDINATOR_TIMEOUT_S = 5.0
+_MAX_JOBS = 100
 
 
 @click.command(name="support-bundle")
@@ -137,16 +144,31 @@ class SupportBundle:
             raise FileUnusable(file=file, detail=error.strerror or error) from None
 
 
+async def _fetch_policies_and_jobs(
+    coordinator: str,
+) -> tuple[Sequence[Policy] | QuiesceError, Sequence[Job] | QuiesceError]:
+    credentials = find_credentials(coordinator)
+    async with (
+        AsyncPolicies(coordinator, **credentials) as policies,
+        AsyncBackups(coordinator, **credentials) as backups,
+    ):
+        return await asyncio.gather(
+            await_result_or_error(policies.list(), coordinator, _COORDINATOR_TIMEOUT_S),
+            await_result_or_error(backups.list(limit=_MAX_JOBS), coordinator, _COORDINATOR_TIMEOUT_S),
+        )
+
+
 def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield the name of each part, and the function that collects it. The most important parts come first."""
     yield "doctor.txt", lambda: format_findings(report.findings)
     yield "versions.json", _collect_versions
-    for member, status in report.view.nodes:
+    for member, status in report.state.nodes:
         yield f"nodes/{member.node_id}.json", lambda status=status: _format_response_json(status)  # type: ignore[misc]
-    if report.view.error is not None:
-        yield "nodes", lambda: _format_response_json(report.view.error)
-    yield "policies.json", lambda: _format_responses_json(report.view.policies)
-    yield "backups.json", lambda: _format_responses_json(report.view.jobs)
+    if report.state.cluster_error is not None:
+        yield "nodes", lambda: _format_response_json(report.state.cluster_error)
+    policies, jobs = asyncio.run(_fetch_policies_and_jobs(report.coordinator))
+    yield "policies.json", lambda: _format_responses_json(policies)
+    yield "backups.json", lambda: _format_responses_json(jobs)
     yield "host.txt", _collect_host_info
     for daemon in report.daemons:
         name = daemon.name.removeprefix("the ").replace(" ", "-")

@@ -394,6 +394,8 @@ def build_daemon_commands(
             "node",
             *node_arguments,
             *cluster_arguments,
+            # The nodes share a disk, and often live for minutes.
+            *("--disk-ballast", "16MiB"),
             *build_shared_arguments(name, node_id),
         ]
     cluster_addresses = ",".join(layout.members.values())

@@ -145,7 +145,7 @@ def create_user(
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
-    hint = "" if roles else f" The user has no rights yet. Give it a role: quiesce users update {name} --role ROLE"
+    hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
     output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
 
 
@@ -264,17 +264,18 @@ def revoke_tokens(output: Output, name: str, token_id: str, cluster: str) -> Non
 
 
 @click.command(name="login")
-@click.argument("user")
+@click.argument("user", required=False)
 @password_option
 @cluster_option
 @pass_output
-def login(output: Output, user: str, password_file: TextIO | None, cluster: str) -> None:
+def login(output: Output, user: str | None, password_file: TextIO | None, cluster: str) -> None:
     """Log in to a cluster with users.
 
     $ quiesce login ada
 
     The context of the cluster keeps a token for a week. All commands and programs that use its addresses present it.
     """
+    user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         token = client.users.log_in(user, read_password(password_file))
@@ -311,8 +312,8 @@ def _find_tls_context(cluster: str) -> tuple[str, ClusterContext]:
     named_context = find_context_by_address(cluster, get_selected_context())
     if named_context is None or not named_context[1].ca:
         raise click.UsageError(
-            f"No context has the address {cluster} and a certificate. Add one first: "
-            f"quiesce context add NAME --cluster {cluster} --coordinator HOST:PORT --ca ca.crt"
+            f"No context has the address {cluster} and a certificate. Add one with --ca first: "
+            "quiesce context add --help"
         )
     return named_context
 

@@ -89,6 +89,8 @@ def format_record_json(record: Row) -> str:
 
 
 _MIN_COLUMN_WIDTH = 4
+# Of a result, a column that is cut to fewer characters says nothing.
+_READABLE_COLUMN_WIDTH = 8
 
 
 def format_table(
@@ -125,7 +127,8 @@ def format_table(
 def format_result_table(rows: Sequence[Row], first_row_number: int, *, width: int) -> str:
     """Return the rows of a result as a table.
 
-    The columns are a row number, the record id and class if any row has them, and the fields of all rows.
+    The columns are a row number, the record id and class if any row has them, and the fields of all rows. If they are
+    too many for the width, each row is a table with a line for each field, as in psql's expanded format.
     """
     has_records = any(isinstance(row, RecordRow) for row in rows)
     has_classes = any(isinstance(row, RecordRow) and row.class_name for row in rows)
@@ -140,7 +143,14 @@ def format_result_table(rows: Sequence[Row], first_row_number: int, *, width: in
             line.append(row.class_name or "" if isinstance(row, RecordRow) else "")
         fields = dict(row.items())
         cells.append([*line, *(format_cell(fields.get(name)) for name in names)])
-    return format_table([*head, *names], cells, width=width)
+    columns = [*head, *names]
+    widths = (max(_MIN_COLUMN_WIDTH, *map(measure_width, column)) for column in zip(columns, *cells, strict=True))
+    if sum(min(column_width, _READABLE_COLUMN_WIDTH) + 1 for column_width in widths) < width:
+        return format_table(columns, cells, width=width)
+    return "\n".join(
+        format_table(["#", line[0]], [pair for pair in zip(columns[1:], line[1:], strict=True) if pair[1]], width=width)
+        for line in cells
+    )
 
 
 def _shrink_columns(widths: list[int], max_total_width: int) -> None:

@@ -585,7 +585,7 @@ def refuse_restore_database() -> None:
     """
     raise StatementNotSupported(
         what="RESTORE DATABASE",
-        instead=": a restore makes a new cluster, by the shell's `quiesce restore` (`quiesce snapshots` shows of what)",
+        instead=": a restore makes a new cluster from a snapshot. See the shell's `quiesce restore --help`",
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -24,7 +26,7 @@ class ConsoleSettings:
     """
 
     limit: int = 20
-    width: int = 150
+    width: int = field(default_factory=lambda: shutil.get_terminal_size().columns if sys.stdout.isatty() else 150)
 
 
 @dataclass(slots=True)

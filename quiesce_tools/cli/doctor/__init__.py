@@ -1,7 +1,7 @@
 """The checks of `quiesce doctor`: what is often wrong with a cluster and its hosts, and what to do about it.
 
-`cluster.py` asks the nodes and a coordinator, and `host.py` examines the machine of a daemon. Each check is a function
-that yields the problems that it finds. `run_checks` runs them. A check never changes anything.
+`cluster.py` shows the conditions of the cluster, and `host.py` examines the machine of a daemon. Each such check
+is a function that yields the problems that it finds. `run_checks` runs them. A check never changes anything.
 """
 
 from __future__ import annotations
@@ -10,22 +10,13 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import NamedTuple, TypeVar
+
+from coordinator.health.conditions import Severity
 
 Subject = TypeVar("Subject")
 # No check needs longer, unless a file system does not answer.
 _CHECK_TIMEOUT_S = 15.0
-
-
-class Severity(StrEnum):
-    """How urgent a finding is."""
-
-    OK = "ok"
-    # It will become an error, or it costs safety or speed.
-    WARNING = "warning"
-    # Something does not work, or backups cannot be relied on.
-    ERROR = "error"
 
 
 class Problem(NamedTuple):
@@ -63,6 +54,9 @@ class Diagnosis:
     severity: Severity
     text: str
     remedy: str = ""
+    # Only if the line shows a condition of the cluster.
+    kind: str = ""
+    subject: str = ""
 
 
 def run_checks(checks: Sequence[DoctorCheck], subject: Subject) -> Iterator[Diagnosis]:

@@ -11,21 +11,16 @@ from typing import NamedTuple
 
 import click
 
+from coordinator.health.conditions import ConditionKind, Severity
+from coordinator.health.state import HealthState
 from quiesce.addresses import to_client_address
-from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration, Unavailable
+from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
-from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Severity, run_checks
-from quiesce_tools.cli.doctor.cluster import (
-    CLUSTER_CHECKS,
-    ClusterView,
-    check_coordinator,
-    check_policies,
-    check_recovery_kit,
-    check_repositories,
-    fetch_cluster_view,
-)
+from quiesce_tools.cli.doctor import Diagnosis, run_checks
+from quiesce_tools.cli.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_tools.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
-from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option
+from quiesce_tools.cli.doctor.status import read_health
+from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 config_option = click.option(
@@ -43,7 +38,9 @@ class DoctorReport(NamedTuple):
 
     findings: Sequence[Diagnosis]
     daemons: Sequence[HostedDaemon]
-    view: ClusterView
+    # The addresses that were asked, and the answers of the nodes.
+    coordinator: str
+    state: HealthState
 
 
 @click.command(name="doctor")
@@ -56,6 +53,8 @@ def run_doctor(ctx: click.Context, output: Output, files: Sequence[Path], cluste
     """Find frequent mistakes in a cluster and on its machines, and say what to do. It changes nothing.
 
     $ quiesce doctor
+
+    It shows the conditions of `quiesce status`, and what it has checked.
 
     On the machine of a daemon, --config also examines ports, clock, limits, disk, certificate and permissions, also
     before the first start. Run it as root or as the user of the daemon. The exit code is 0 without errors, and 9 if
@@ -107,22 +106,21 @@ def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: st
             )
         )
         coordinator = next((daemon.listen for daemon in daemons if not daemon.node_id), coordinator)
-    view = asyncio.run(fetch_cluster_view(cluster, coordinator))
-    checks: Sequence[DoctorCheck] = CLUSTER_CHECKS if view.error is None else CLUSTER_CHECKS[:1]
-    if view.error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
-        checks, remedy = (), "Before the first start, this is normal: start the nodes."
+    report, state = asyncio.run(read_health(cluster, coordinator))
+    if state.cluster_error is not None and daemons and not any(daemon.has_started() for daemon in daemons):
+        remedy = "Before the first start, this is normal: start the nodes."
         findings.append(Diagnosis("members", Severity.WARNING, "No node of the cluster answers", remedy))
-    elif isinstance(view.policies, Unavailable) and daemons and all(daemon.node_id for daemon in daemons):
+        return DoctorReport(findings, daemons, coordinator, state)
+    for finding in (*diagnose_cluster(report), *diagnose_own_machine(report, state, find_credentials(cluster))):
         # The configuration of a node does not say where the coordinators are.
-        checks = tuple(
-            check
-            for check in checks
-            if check.find_problems not in (check_coordinator, check_policies, check_repositories, check_recovery_kit)
-        )
-        remedy = "If it runs on another machine, give its address with --coordinator."
-        findings.append(Diagnosis("coordinator", Severity.WARNING, f"No coordinator answers at {coordinator}", remedy))
-    findings += run_checks(checks, view)
-    return DoctorReport(findings, daemons, view)
+        may_run_elsewhere = daemons and all(daemon.node_id for daemon in daemons) and not report.coordinators
+        if finding.kind == ConditionKind.NO_COORDINATOR and may_run_elsewhere:
+            text = f"No coordinator answers at {coordinator}, so the backups are not checked"
+            remedy = "If it runs on another machine, give its address with --coordinator."
+            findings.append(Diagnosis(finding.check, Severity.WARNING, text, remedy))
+        else:
+            findings.append(finding)
+    return DoctorReport(findings, daemons, coordinator, state)
 
 
 def _load_daemon_commands(ctx: click.Context) -> dict[str, DaemonCommand]:

@@ -16,7 +16,6 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, fields
-from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
 from statistics import median
@@ -25,10 +24,11 @@ from quiesce.addresses import is_loopback, split_address, to_client_address, to_
 from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
-from quiesce.text import format_duration, format_size, format_time
+from quiesce.text import clock_ms, format_duration, format_size, format_time
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
-from quiesce_core.server.certificates import read_certificate_info
-from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, EXPIRY_WARNING_MS, KEY
+from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
+from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning
@@ -330,7 +330,9 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
     name = f"node-{daemon.node_id}" if daemon.node_id else "coordinator"
     remedy = f"Issue it again (`quiesce certs issue {name}`), and copy all three files to {daemon.certificates}."
     try:
-        details = read_certificate_info(certificate)
+        details, expiry = read_certificate_info(certificate), read_daemon_expiry(daemon.certificates)
+        if expiry.authority_ends_first and expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
+            remedy = "Replace the authority with `quiesce certs rotate`: docs/guide/security.md"
         verify_token(sign_token(certificate, daemon.certificates / KEY), read_file(daemon.certificates / AUTHORITY))
     except (FileUnusable, NotAuthenticated) as error:
         file = error.fields.get("file", certificate)
@@ -340,8 +342,9 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
         yield make_error(f"{certificate} is not valid for the DNS name `{DNS_NAME}`", remedy)
     if daemon.node_id and re.fullmatch(r"node-\d+", details.name) and details.name != name:
         yield make_error(f"{certificate} belongs to {details.name}, and this is {daemon.name}", remedy)
-    if details.expires < datetime.now(UTC) + timedelta(milliseconds=EXPIRY_WARNING_MS):
-        yield make_warning(f"{certificate} expires at {format_time(int(details.expires.timestamp() * 1000))}", remedy)
+    if expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
+        link = f"The authority of {certificate}" if expiry.authority_ends_first else certificate
+        yield make_warning(f"{link} expires at {format_time(expiry.chain_expires_ms)}", remedy)
 
 
 def check_permissions(daemon: HostedDaemon) -> Iterator[Problem]:

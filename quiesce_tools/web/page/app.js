@@ -1,18 +1,19 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { StatusIcon, fetchJson, usePolling } from "./common.js";
+import { CopyableCommand, Message, StatusIcon, Time, fetchJson, timeZone, usePolling } from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
 import { NodesView } from "./nodes.js";
+import { RepositoriesView } from "./repositories.js";
 
-const timeZone = Intl.DateTimeFormat().resolvedOptions().timeZone ?? "UTC";
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
   nodes: { title: "Nodes", view: NodesView },
   cost: { title: "Backup cost", view: CostView },
   snapshots: { title: "Snapshots", view: SnapshotsView },
+  repositories: { title: "Repositories", view: RepositoriesView },
   data: { title: "Data", view: DatabaseView },
   query: { title: "Query", view: QueryView },
 };
@@ -54,19 +55,41 @@ function LoginForm({ onLogIn }) {
     <h1>Quiesce</h1>
     <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
     <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
-    ${error && html`<p role="alert">${error}</p>`}
+    ${error && html`<p role="alert"><${Message} text=${error} /></p>`}
     <button type="submit" disabled=${busy}>Log in</button>
   </form></main>`;
+}
+
+/** Everything that needs an operator, one line each. `quiesce status` shows the same. */
+function Conditions({ health }) {
+  const conditions = health.error
+    ? [{ severity: "error", summary: "The health of the cluster is not known.", detail: health.error.message }]
+    : health.data?.conditions ?? [];
+  return conditions.length > 0 && html`<section class="conditions" aria-label="Conditions">
+    ${conditions.map((condition) => html`<details key=${`${condition.kind} ${condition.subject}`}>
+      <summary><${StatusIcon} status=${condition.severity === "error" ? "bad" : "warn"} />
+        <span class="visually-hidden">${condition.severity}: </span>${condition.summary}</summary>
+      ${condition.since_ms > 0 && html`<p>Since <${Time} unixMs=${condition.since_ms} /></p>`}
+      ${[condition.detail, condition.remedy].filter(Boolean).map((text) => html`<p><${Message} text=${text} /></p>`)}
+      ${condition.command && html`<${CopyableCommand} text=${condition.command} />`}
+    </details>`)}</section>`;
 }
 
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
   const activeView = VIEWS[viewName] ? viewName : "restore";
+  const health = usePolling("health", 5);
   const nodes = usePolling("nodes", 2);
   const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);
   const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
   useEffect(() => { if (sessionExpired) onLogOut(); }, [sessionExpired]);
-  useEffect(() => { document.title = `${VIEWS[activeView].title} – Quiesce`; }, [activeView]);
+  // The name stays while no node answers.
+  const [clusterName, setClusterName] = useState("");
+  const reportedName = health.data?.cluster_name;
+  useEffect(() => { if (reportedName) setClusterName(reportedName); }, [reportedName]);
+  useEffect(() => {
+    document.title = [clusterName, VIEWS[activeView].title, "Quiesce"].filter(Boolean).join(" – ");
+  }, [activeView, clusterName]);
   const resourcesByView = { restore: backups, nodes };
   const backupRunning = backups.data?.jobs[0]?.state === "running";
   const getLevel = (resource) => (resource?.error ? "bad" : resource?.data?.answer.level);
@@ -78,6 +101,7 @@ function Layout({ session, onLogOut }) {
   return html`
     <nav aria-label="Views">
       <p class="brand"><img src="status/icon.svg" alt="" width="22" height="22" />Quiesce</p>
+      ${clusterName && html`<p class="cluster"><small>Cluster</small> <strong>${clusterName}</strong></p>`}
       <ul>${Object.entries(VIEWS).map(([key, { title }]) => html`<li>
         <a href=${`#/${key}`} aria-current=${key === activeView ? "page" : null}>${title}
           ${key === "cost" && backupRunning &&
@@ -87,13 +111,15 @@ function Layout({ session, onLogOut }) {
               ?? "needs attention"}</span>`}</a></li>`)}
       </ul>
       <div class="session">
+        <small>Times: ${timeZone}</small>
         ${session.studio && html`<a href="studio/">OrientDB Studio</a>`}
         ${session.user && html`<span>${session.user}</span><button type="button" onClick=${logOut}>Log out</button>`}
       </div>
     </nav>
     <p class="visually-hidden" role="status">${urgentViews.map((key) =>
       `${VIEWS[key].title} needs attention now. `)}</p>
-    <main><${VIEWS[activeView].view} route=${routeArguments} nodes=${nodes} backups=${backups} /></main>`;
+    <main><${Conditions} health=${health} />
+      <${VIEWS[activeView].view} route=${routeArguments} health=${health} nodes=${nodes} backups=${backups} /></main>`;
 }
 
 function App() {
@@ -101,7 +127,7 @@ function App() {
   const loadSession = () => fetchJson("session").then(setSession, (error) => setSession({ error }));
   useEffect(() => { loadSession(); }, []);
   if (session === undefined) return null;
-  if (session.error) return html`<main><p role="alert">${session.error.message}</p></main>`;
+  if (session.error) return html`<main><p role="alert"><${Message} text=${session.error.message} /></p></main>`;
   if (session.user === null) return html`<${LoginForm} onLogIn=${loadSession} />`;
   return html`<${Layout} session=${session} onLogOut=${() => setSession({ ...session, user: null })} />`;
 }

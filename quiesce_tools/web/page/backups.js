@@ -2,39 +2,34 @@
 
 import { html, useState } from "./vendor/preact.js";
 import {
-  CopyableCommand, Headline, StatusIcon, TableHead, Time, formatDate, formatNumber, formatSize, usePolling,
+  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatNumber, formatSize,
+  usePolling,
 } from "./common.js";
 
 const STATE_LABELS = {
   verified: "verified by a test restore",
   made: "backup made",
   running: "backup is running",
+  unknown: "backup made, but not found in a readable repository",
   deleted: "backup made, deleted since by retention",
   failed: "backup failed",
   missed: "backup missed",
   none: "no backup",
 };
 const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
-const isRestorable = ({ state }) => state === "verified" || state === "made";
-
-/** The address of a snapshot's repository. The coordinator knows it, but does not always tell it. */
-const getRepositoryAddress = ({ repository: address, place: name }) => address || `ADDRESS-OF-${name || "default"}`;
 
 /** The encryption and the locks of a snapshot's repository. Coordinators of version 0.2.0 do not report them. */
 const describeProtection = ({ encrypted, lock_days }) => encrypted === undefined ? "unknown"
   : `${encrypted ? "encrypted" : "not encrypted"}, ${lock_days ? `locked for ${lock_days} d` : "not locked"}`;
 
-const RestoreCommand = ({ snapshotId, addressesById }) => html`<${CopyableCommand} text=${
-  `quiesce restore ${snapshotId} --repository ${addressesById.get(snapshotId) || "ADDRESS"} --data restored`} />`;
-
-const BackupRun = ({ run, addressesById }) => html`<li>
+const BackupRun = ({ run, commands }) => html`<li>
   <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
-    ${run.error && `: ${run.error}`}
     ${run.job_id && html` <a href=${`#/cost/${encodeURIComponent(run.job_id)}`}>steps and cost</a>`}</p>
-  ${isRestorable(run) && html`<${RestoreCommand} snapshotId=${run.snapshot_id} addressesById=${addressesById} />`}
+  <${Details} text=${run.error} />
+  <${CopyableCommand} text=${commands[run.snapshot_id]} />
 </li>`;
 
-function PolicyRow({ policy, addressesById }) {
+function PolicyRow({ policy, commands }) {
   const [selectedDate, setSelectedDate] = useState("");
   const selectedDay = policy.days.find(({ date }) => date === selectedDate);
   const name = policy.name || "Manual backups";
@@ -51,7 +46,7 @@ function PolicyRow({ policy, addressesById }) {
     ${selectedDay && html`<div class="day"><h3>${formatDate(selectedDay.date)}</h3>
       ${selectedDay.runs.length > 0
         ? html`<ul>${selectedDay.runs.toReversed().slice(0, 24).map((run) =>
-            html`<${BackupRun} run=${run} addressesById=${addressesById} />`)}</ul>`
+            html`<${BackupRun} run=${run} commands=${commands} />`)}</ul>`
         : html`<p>${STATE_LABELS[selectedDay.state]}</p>`}
     </div>`}
   </section>`;
@@ -59,16 +54,19 @@ function PolicyRow({ policy, addressesById }) {
 
 export function RestoreView({ backups }) {
   const data = backups.data;
-  const addressesById = new Map(data?.snapshots.map((snapshot) => [snapshot.id, getRepositoryAddress(snapshot)]));
+  const commands = data?.restore_commands;
   return html`
     <${Headline} question="Can I restore, and to when?" resource=${backups}>
       ${data?.newest && html`<div class="next">
-        <${RestoreCommand} snapshotId=${data.newest} addressesById=${addressesById} /></div>`}
+        <${CopyableCommand} text=${commands[data.newest]} />
+        ${data.snapshots.some(({ encrypted }) => encrypted) &&
+          html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
     <//>
     ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
-      <${CopyableCommand} text="quiesce snapshots list --repository ADDRESS" />`}
+      ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>
+        html`<${CopyableCommand} text=${command} />`)}`}
     ${data?.policies.filter(({ name, days }) => name || days.some((day) => day.state !== "none")).map((policy) =>
-      html`<${PolicyRow} key=${policy.name} policy=${policy} addressesById=${addressesById} />`)}
+      html`<${PolicyRow} key=${policy.name} policy=${policy} commands=${commands} />`)}
     ${data?.hidden > 0 && html`<p>${data.hidden} more policies: <code>quiesce policies</code></p>`}
     ${data && html`<p class="hint">Choose a day to see its backups, and the command that restores each of them.</p>
       <ul class="legend" aria-label="Signs in the calendar">
@@ -78,10 +76,10 @@ export function RestoreView({ backups }) {
 
 // --- What is in a snapshot, and what will be deleted next?
 
-function SnapshotContent({ snapshot }) {
-  const path = `snapshot/${encodeURIComponent(snapshot.id)}?place=${encodeURIComponent(snapshot.place)}`;
+function SnapshotContent({ snapshot, command }) {
+  const path = `snapshot/${encodeURIComponent(snapshot.id)}?repository=${encodeURIComponent(snapshot.repository)}`;
   const { data, error } = usePolling(path, 0);
-  if (error) return html`<p role="alert">${error.message}</p>`;
+  if (error) return html`<p role="alert"><${Message} text=${error.message} /></p>`;
   if (!data) return html`<p>Reading the manifest …</p>`;
   return html`<table><${TableHead} names=${["Database", ">Records", ">Size"]} />
     <tbody>${data.databases.map((database) => html`<tr><th scope="row">${database.name}</th>
@@ -92,8 +90,7 @@ function SnapshotContent({ snapshot }) {
       It was ${formatSize(snapshot.bytes_uploaded)} to store, because
       ${" "}${formatNumber(snapshot.pages - snapshot.pages_uploaded)} of
       ${" "}${formatNumber(snapshot.pages)} pages were in the repository already.</p>
-    <${RestoreCommand} snapshotId=${snapshot.id}
-      addressesById=${new Map([[snapshot.id, getRepositoryAddress(snapshot)]])} />`;
+    <${CopyableCommand} text=${command} />`;
 }
 
 function describeRetention(snapshot, decision) {
@@ -108,8 +105,10 @@ export function SnapshotsView({ route, backups }) {
   return html`
     <${Headline} question="What is in a snapshot, and what will be deleted next?" resource=${plan} />
     ${backups.data && html`<div class="scroll"><table class="wide">
-      <${TableHead}
-        names=${["Taken", "Databases", ">Records", ">Size", "Protection", "Test restore", "After the next backup"]} />
+      <${TableHead} names=${[
+        "Taken", "Databases", ">Records", ">Size", "Repositories", "Protection", "Test restore",
+        "After the next backup",
+      ]} />
       <tbody>${backups.data.snapshots.map((snapshot) => {
         const expanded = route[0] === snapshot.id;
         const [status, reason] = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
@@ -120,12 +119,14 @@ export function SnapshotsView({ route, backups }) {
           <td>${snapshot.complete ? "all" : snapshot.databases.join(", ")}</td>
           <td class="number">${formatNumber(snapshot.records)}</td>
           <td class="number">${formatSize(snapshot.bytes_raw)}</td>
+          <td>${snapshot.copies.join(", ") || "none"}</td>
           <td>${describeProtection(snapshot)}</td>
           <td class="nowrap">${snapshot.verified_ms === 0 ? "never"
             : html`<${StatusIcon} status="verified" /> <${Time} unixMs=${snapshot.verified_ms} withoutAge />`}</td>
-          <td>${plan.data && html`<${StatusIcon} status=${status} /> ${reason}`}</td></tr>
+          <td>${plan.data && html`<${StatusIcon} status=${status} /> <${Message} text=${reason} />`}</td></tr>
           ${expanded && html`<tr key=${`${snapshot.id} content`}>
-            <td colspan="7" class="inside"><${SnapshotContent} snapshot=${snapshot} /></td></tr>`}`;
+            <td colspan="8" class="inside"><${SnapshotContent} snapshot=${snapshot}
+              command=${backups.data.restore_commands[snapshot.id]} /></td></tr>`}`;
       })}</tbody></table></div>
       ${backups.data.older > 0 && html`<p class="hint">${formatNumber(backups.data.older)} older snapshots:
         <code>quiesce snapshots</code></p>`}`}`;

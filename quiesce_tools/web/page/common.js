@@ -68,6 +68,7 @@ export function usePolling(path, intervalSeconds) {
 
 // --- text
 
+export const timeZone = Intl.DateTimeFormat().resolvedOptions().timeZone ?? "UTC";
 const minutesFormat = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit" });
 const secondsFormat = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const dayFormat = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
@@ -76,7 +77,7 @@ const weekdayFormat =
 const numberFormat = new Intl.NumberFormat("en-GB");
 
 /** The first clause of an error. The rest says why, and what to do. */
-export const summarizeError = (message) => `${message.split(/: |\. /)[0].replace(/\.$/, "")}.`;
+const summarizeError = (message) => `${message.split(/: |\. /)[0].replace(/\.$/, "")}.`;
 export const formatNumber = (value) => numberFormat.format(value);
 export const formatDate = (isoDate) => weekdayFormat.format(new Date(isoDate));
 
@@ -128,6 +129,7 @@ const ICON_PATHS = {
   made: "M6 5.9v.2",
   failed: "M3.2 3.2l5.6 5.6M8.8 3.2 3.2 8.8",
   missed: "M3 6h6",
+  unknown: "M4.2 4.4a1.8 1.8 0 1 1 1.8 1.9M6 9v.1",
   deleted: "M6 5.9v.2",
   running: "M6 3v3l2 1.4",
   none: "",
@@ -138,9 +140,21 @@ export const StatusIcon = ({ status }) =>
   html`<svg class="status-icon" data-status=${status} viewBox="0 0 12 12" aria-hidden="true">
     <path d=${ICON_PATHS[status]} /></svg>`;
 
+/** A text from the server. What stands between backticks is shown as code. */
+export const Message = ({ text }) =>
+  text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
+/** A long text, such as an error, that is shown on demand. */
+export const Details = ({ text }) =>
+  text && html`<details class="more"><summary>Details</summary><p><${Message} text=${text} /></p></details>`;
+
 /** A sentence from the server: texts, and numbers that are points in time. */
-const Sentence = ({ parts }) =>
-  parts.map((part) => (typeof part === "number" ? html`<${Time} unixMs=${part} />` : part));
+const Sentence = ({ parts }) => parts.map((part) =>
+  (typeof part === "number" ? html`<${Time} unixMs=${part} />` : html`<${Message} text=${part} />`));
+
+/** An outage is a condition, which the page shows above the headline. */
+const describeError = ({ status, message }) =>
+  (status === 0 || status >= 500 ? "Unknown at the moment." : summarizeError(message));
 
 /** The question of a view, and its answer. */
 export function Headline({ question, resource, children }) {
@@ -150,13 +164,15 @@ export function Headline({ question, resource, children }) {
   return html`
     <header class="headline" data-level=${level}>
       <h1>${question}</h1>
-      ${error && html`<p class="first"><${StatusIcon} status="bad" /><span>${summarizeError(error.message)}</span></p>
-        <p class="stale">${error.message}</p>
+      ${error && html`<p class="first"><${StatusIcon} status="bad" />
+        <span><${Message} text=${describeError(error)} /></span></p>
+        <${Details} text=${error.message} />
         ${fetchedMs && html`<p class="stale">What follows is from <${Time} unixMs=${fetchedMs} withSeconds />.</p>`}`}
       ${answer && html`<p class=${error ? "stale" : "first"}>
         ${!error && html`<${StatusIcon} status=${level} />`}<span><${Sentence} parts=${answer.parts} /></span></p>
         ${answer.notes.length > 0 && html`<ul class="notes">
-          ${answer.notes.map((note) => html`<li><${Sentence} parts=${note} /></li>`)}</ul>`}`}
+          ${answer.notes.map((note) => html`<li><${Sentence} parts=${note} /></li>`)}</ul>`}
+        ${!error && html`<${Details} text=${answer.detail} />`}`}
       ${!answer && !error && html`<p class="first wait"><span>Asking the cluster …</span></p>`}
       ${children}
     </header>`;
@@ -174,6 +190,7 @@ export function CopyableCommand({ text }) {
     setCopied(true);
     setTimeout(() => setCopied(false), 2000);
   }
+  if (!text) return null;
   // Browsers offer the clipboard only to pages from this machine or with HTTPS.
   return html`<div class="command"><code tabindex="0">${text}</code>
     ${navigator.clipboard &&

@@ -1,7 +1,9 @@
 // What did the last backup cost my clients?
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
-import { Headline, StatusIcon, TableHead, Time, formatDuration, getServerTime, usePolling } from "./common.js";
+import {
+  Headline, Message, StatusIcon, TableHead, Time, formatDuration, formatNumber, getServerTime, usePolling,
+} from "./common.js";
 
 // The steps in which a replica is out of service. The others take milliseconds.
 const DRAINED_STEPS = new Set(["drain", "propose", "checkpoint", "snapshot"]);
@@ -85,8 +87,12 @@ function LatencyTable({ clients }) {
     clients[period]?.[kind].calls ? formatDuration(clients[period][kind][quantile] / 1000) : "–";
   const columns = ["p99_us", "p50_us"].flatMap((quantile) => [["before", quantile], ["during", quantile]]);
   return html`<div class="scroll"><table>
-    <${TableHead} names=${["Calls", ">p99 before", ">p99 during", ">Median before", ">Median during"]} />
+    <${TableHead} names=${[
+      "Calls", ">Number before", ">Number during", ">p99 before", ">p99 during", ">Median before", ">Median during",
+    ]} />
     <tbody>${["writes", "reads"].map((kind) => html`<tr><th scope="row">${kind}</th>
+      ${["before", "during"].map((period) =>
+        html`<td class="number">${clients[period] ? formatNumber(clients[period][kind].calls) : "–"}</td>`)}
       ${columns.map(([period, quantile]) =>
         html`<td class="number">${formatLatency(period, kind, quantile)}</td>`)}</tr>`)}
     </tbody></table></div>`;
@@ -102,6 +108,7 @@ export function CostView({ route, backups }) {
   const startMs = job?.started_ms;
   const endMs = job && (job.ended_ms || getServerTime());
   const steps = job ? buildSteps(job, endMs) : [];
+  const hasCalls = ["reads", "writes"].some((kind) => job?.clients?.during?.[kind].calls > 0);
   return html`
     <${Headline} question="What did the last backup cost my clients?" resource=${resource} />
     ${job && html`
@@ -116,11 +123,12 @@ export function CostView({ route, backups }) {
         ${job.ended_ms ? " took" : " runs for"} ${formatDuration(endMs - startMs)}.
         ${job.node_id > 0 && html` Node ${job.node_id} ${job.drained ? "was drained" : "kept serving"}.`}</p>
       <${StepTimeline} steps=${steps} startMs=${startMs} endMs=${endMs} />
-      ${job.timeline.length > 0 && html`<${LatencyChart} job=${job} startMs=${startMs} endMs=${endMs} />`}
-      ${job.clients && html`<${LatencyTable} clients=${job.clients} />`}
+      ${hasCalls && job.timeline.length > 0 &&
+        html`<${LatencyChart} job=${job} startMs=${startMs} endMs=${endMs} />`}
+      ${hasCalls && html`<${LatencyTable} clients=${job.clients} />`}
       <h2>Steps</h2>
       <div class="scroll"><table class="stack"><tbody>${job.events.map((event) => html`<tr>
         <td class="nowrap"><${Time} unixMs=${event.at_ms} withSeconds withoutAge /></td>
         <th scope="row">${event.step}</th>
-        <td class="rest">${event.text}</td></tr>`)}</tbody></table></div>`}`;
+        <td class="rest"><${Message} text=${event.text} /></td></tr>`)}</tbody></table></div>`}`;
 }

@@ -1,7 +1,7 @@
 // What is in my database? And any query, as a table, as JSON, as a graph, or explained.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { Headline, TableHead, fetchJson, formatNumber, usePolling } from "./common.js";
+import { Headline, Message, TableHead, fetchJson, formatNumber, usePolling } from "./common.js";
 import { Graph } from "./graph.js";
 
 const PREVIEW_RECORDS = 50;
@@ -60,8 +60,8 @@ function QueryResult({ database, statement, mode, onDone }) {
 }
 
 const Options = ({ names, selected }) =>
-  names.map((name) => html`<option key=${name} selected=${name === selected}>${name}</option>`);
-const buildHeadline = (level, ...parts) => ({ data: { answer: { level, parts, notes: [] } } });
+  names.map((name) => html`<option key=${name} value=${name} selected=${name === selected}>${name}</option>`);
+const buildHeadline = (level, text, ...notes) => ({ data: { answer: { level, parts: [text], notes } } });
 
 export function DatabaseView({ route: [database, className] }) {
   const databases = usePolling("databases", 0);
@@ -71,7 +71,7 @@ export function DatabaseView({ route: [database, className] }) {
   const [queryError, setQueryError] = useState();
   const classes = schema.data?.classes ?? [];
   const expandedClass = classes.find((schemaClass) => schemaClass.name === className);
-  const noDatabase = buildHeadline("note", "There is no database. Create one: quiesce databases create NAME");
+  const noDatabase = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
   const headline = name ? schema : databases.data ? noDatabase : databases;
   return html`
     <${Headline} question="What is in my database?" resource=${headline} />
@@ -88,7 +88,7 @@ export function DatabaseView({ route: [database, className] }) {
         <td>${(schemaClass.properties ?? []).map((property) => property.name).join(", ")}</td>
         <td>${(schemaClass.indexes ?? []).map((index) => index.fields.join(" + ")).join(", ")}</td></tr>
         ${schemaClass === expandedClass && html`<tr key=${`${schemaClass.name} records`}><td colspan="5" class="inside">
-          ${queryError && html`<p role="alert">${queryError.message}</p>`}
+          ${queryError && html`<p role="alert"><${Message} text=${queryError.message} /></p>`}
           <${QueryResult} database=${name} statement=${`${buildSelect(schemaClass)} LIMIT ${PREVIEW_RECORDS}`}
             mode="table"
             onDone=${({ error }) => setQueryError(error)} />
@@ -104,19 +104,23 @@ export function QueryView({ route: [database, mode = "table", statement = ""] })
   const databases = usePolling("databases", 0);
   const names = databases.data?.databases ?? [];
   const name = database || names[0] || "";
-  const [outcome, setOutcome] = useState();
-  useEffect(() => setOutcome(undefined), [name, mode, statement]);
+  const [lastOutcome, setLastOutcome] = useState();
+  const [repeats, setRepeats] = useState(0);
+  const runKey = JSON.stringify([name, mode, statement, repeats]);
+  const outcome = lastOutcome?.runKey === runKey ? lastOutcome : undefined;
   function submitQuery(event) {
     event.preventDefault();
     const fields = Object.fromEntries(new FormData(event.target.closest("form")));
     // Until the databases are known, the form has none.
-    location.hash = buildHash("query", fields.database ?? "", fields.mode, fields.statement.trim());
+    const previousHash = location.hash;
+    location.hash = buildHash("query", fields.database ?? name, fields.mode, fields.statement.trim());
+    if (location.hash === previousHash) setRepeats(repeats + 1);
   }
   const [singular, plural] = mode === "graph" ? ["vertex", "vertices"] : ["row", "rows"];
   const elapsedText = outcome?.ms === undefined ? "" : ` in ${Math.round(outcome.ms)} ms`;
   let headline = {};
   if (!statement) headline = buildHeadline("none", "Write a SELECT, and press Ctrl+Enter. Changes are refused.");
-  else if (outcome?.error) headline = buildHeadline("bad", outcome.error.message);
+  else if (outcome?.error) headline = buildHeadline("bad", "The query failed.", [outcome.error.message]);
   else if (outcome && mode === "explain") headline = buildHeadline("good", "The plan of the query. It was not run.");
   else if (outcome) {
     const noun = outcome.count === 1 ? singular : plural;
@@ -129,12 +133,14 @@ export function QueryView({ route: [database, mode = "table", statement = ""] })
         defaultValue=${statement}
         onKeyDown=${(event) =>
           event.key === "Enter" && (event.ctrlKey || event.metaKey) && submitQuery(event)}></textarea>
-      <div><label>Database <select name="database"><${Options} names=${names} selected=${name} /></select></label>
+      <div><label>Database <select name="database" onChange=${submitQuery}>
+        <${Options} names=${names} selected=${name} /></select></label>
         <fieldset><legend class="visually-hidden">Result</legend>${Object.entries(MODES).map(([key, title]) => html`
           <label><input type="radio" name="mode" value=${key} checked=${key === mode}
-            onChange=${(event) => statement && submitQuery(event)} /><span>${title}</span></label>`)}</fieldset>
+            onChange=${submitQuery} /><span>${title}</span></label>`)}</fieldset>
         <button type="submit">Run</button></div>
     </form>
     ${statement && name &&
-      html`<${QueryResult} database=${name} statement=${statement} mode=${mode} onDone=${setOutcome} />`}`;
+      html`<${QueryResult} key=${runKey} database=${name} statement=${statement} mode=${mode}
+        onDone=${(result) => setLastOutcome({ ...result, runKey })} />`}`;
 }

@@ -1,15 +1,30 @@
 // Which node is out of service, and why?
 
 import { html } from "./vendor/preact.js";
-import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize, summarizeError } from "./common.js";
+import { Headline, StatusIcon, TableHead, Time, formatNumber, formatSize } from "./common.js";
 
 const MAX_CHANGES = 64;
 const getNodeStatus = (node) => (node.error ? "bad" : node.serving === "serving" ? "good" : "note");
 
-export function NodesView({ nodes }) {
+const Coordinators = ({ coordinators }) => coordinators.length > 0 && html`
+  <h2>Coordinators</h2>
+  <div class="scroll"><table aria-label="Coordinators">
+    <${TableHead} names=${["Coordinator", "State", "Version"]} />
+    <tbody>${coordinators.map(({ address, answers, leads, version }) => html`<tr>
+      <th scope="row">${address}</th>
+      <td class="nowrap"><${StatusIcon} status=${answers ? "good" : "warn"} />
+        ${" "}${answers ? (leads ? "leader" : "standby") : "down"}</td>
+      <td>${version}</td></tr>`)}</tbody>
+  </table></div>`;
+
+export function NodesView({ nodes, health }) {
   const members = nodes.data?.nodes ?? [];
+  // A node that is down cannot report its last change, but the coordinator has seen it.
+  const listOutages = (node) => (health.data?.conditions ?? [])
+    .filter(({ kind, subject, since_ms }) => kind === "node-down" && subject === String(node.id) && since_ms > 0)
+    .map(({ since_ms }) => ({ at_ms: since_ms, state: "unreachable" }));
   const changes = members
-    .flatMap((node) => (node.history ?? []).map((change) => ({ ...change, node: node.id })))
+    .flatMap((node) => (node.history ?? listOutages(node)).map((change) => ({ ...change, node: node.id })))
     .sort((left, right) => right.at_ms - left.at_ms)
     .slice(0, MAX_CHANGES);
   return html`
@@ -20,7 +35,8 @@ export function NodesView({ nodes }) {
         <tbody>${members.map((node) => html`<tr>
           <th scope="row">${node.id} <small>${node.address}</small></th>
           <td><span class="nowrap"><${StatusIcon} status=${getNodeStatus(node)} /> ${node.serving}</span>
-            ${node.error && html`<small class="reason" title=${node.error}>${summarizeError(node.error)}</small>`}</td>
+            ${node.error && listOutages(node).map(({ at_ms }) =>
+              html`<small class="reason">since <${Time} unixMs=${at_ms} /></small>`)}</td>
           <td>${node.role}</td>
           <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} entries`}</td>
           <td class="number">${node.disk ? formatSize(node.disk.free_bytes) : "–"}
@@ -28,6 +44,7 @@ export function NodesView({ nodes }) {
           <td>${node.version ?? "–"}</td>
         </tr>`)}</tbody>
       </table></div>
+      <${Coordinators} coordinators=${health.data?.coordinators ?? []} />
       <h2>Recent changes</h2>
       <div class="scroll"><table class="stack">
         <${TableHead} names=${["Time", "Node", "State", "Reason"]} />

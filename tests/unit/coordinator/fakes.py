@@ -558,5 +558,5 @@ class LeadingJobs:
     async def stop(self) -> None:
         """End in good order."""
         await self.jobs.stop(4.0)
-        await self.leadership.release()
+        await self.leadership.release(3)
         await self.die()

@@ -68,6 +68,17 @@ def test_the_webhook_is_a_url_or_in_a_file_and_no_error_shows_it(tmp_path: Path)
         assert "secret" not in str(refused.value)
 
 
+def test_heartbeats_are_urls_by_policy_and_no_error_shows_them(tmp_path: Path) -> None:
+    url, file = "https://kuma.example.com/api/push/secret?status=up&ping=", tmp_path / "heartbeat"
+    file.write_text(f"{url}\n")
+    for value in ({"nightly": url, "hourly": str(file)}, f"nightly={url}, hourly={file}"):
+        assert parse_coordinator_config({"heartbeats": value}).heartbeats == {"nightly": url, "hourly": url}
+    for invalid in (url, "secret", "nightly=", f"a={url},a={url}", "a=htps://a/secret", {"a": {"b": url}}, [url]):
+        with pytest.raises(InvalidConfiguration, match="heartbeats: ") as refused:
+            parse_coordinator_config({"heartbeats": invalid})
+        assert "secret" not in str(refused.value)
+
+
 def test_flags_override_environment_which_overrides_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[CoordinatorConfig] = []
 

@@ -151,7 +151,9 @@ async def test_handing_over_another_history_needs_the_right_purge(tmp_path: Path
 
 def test_a_coordinator_follows_only_a_cluster_that_has_replaced_its_own() -> None:
     new = NodeStatus(cluster_id="b2", cluster_name="shop", leader_id=1)
-    assert find_replacement_cluster(FIRST, [new]) == "b2"
-    assert not find_replacement_cluster(FIRST, [new, NodeStatus(cluster_id="a1", cluster_name="shop")])
-    assert not find_replacement_cluster(FIRST, [NodeStatus(cluster_id="b2", cluster_name="bank", leader_id=1)])
-    assert not find_replacement_cluster(FIRST, [NodeStatus(cluster_name="shop")])
+    assert find_replacement_cluster("a1", [new, NodeStatus(cluster_name="shop")], []) == "b2"
+    assert not find_replacement_cluster("a1", [new, NodeStatus(cluster_id="a1")], [])
+    assert not find_replacement_cluster("a1", [new], [NodeStatus(cluster_id="a1")])
+    assert not find_replacement_cluster("a1", [new, NodeStatus(cluster_id="c3")], [])
+    assert not find_replacement_cluster("a1", [], [new])
+    assert not find_replacement_cluster("a1", [NodeStatus(cluster_id="b2")], [])

@@ -436,7 +436,7 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
 
     monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
     listing = [asyncio.create_task(snapshots.list_snapshots(repository)) for _ in range(MAX_THREADS)]
-    await until(lambda: snapshots._threads._running_count == MAX_THREADS)
+    await until(lambda: snapshots._threads._threads[repository]._running_count == MAX_THREADS)
     try:
         with pytest.raises(errors.RepositoryBusy) as refused:
             await snapshots.list_snapshots(repository)

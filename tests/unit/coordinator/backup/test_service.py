@@ -241,6 +241,26 @@ async def test_https_proxy_does_not_capture_calls(
         assert await client.list() == []
 
 
+async def test_no_other_replica_waits_for_a_hanging_repository(
+    running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def time_out(_location: str, *, create: bool) -> None:
+        raise TimeoutError
+
+    coordinator, client = running
+    take_snapshot = cluster.take_snapshot
+
+    def hang_repository(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(coordinator.leading.snapshots, "check_writable", time_out)
+        return take_snapshot(*arguments, **options)
+
+    monkeypatch.setattr(cluster, "take_snapshot", hang_repository)
+    cluster.fail["worker"] = [errors.DeadlineExceeded(operation="The snapshot", seconds=120)]
+    with pytest.raises(errors.RepositoryStalled):
+        await collect(client.create())
+    assert len(cluster.snapshot_requests) == 1
+
+
 async def test_backup_continues_on_another_replica(
     running: tuple[Coordinator, AsyncBackups], cluster: FakeCluster
 ) -> None:

@@ -54,6 +54,9 @@ class NoRuns:
         if ready:
             self.ready.set()
 
+    def check_is_leader(self) -> None:
+        """This coordinator always leads."""
+
 
 class FakeTemporaryCluster:
     """`fail[name]` is what the call of that name raises; `gate`, once cleared, holds up the restore."""

@@ -24,6 +24,7 @@ from quiesce import errors
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import drill_pb2, drill_pb2_grpc, policy_pb2
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.storage import format_manifest_name
 from quiesce_core.repository.summary import read_verified_times
 from quiesce_core.server.server import RpcServer
 from tests.unit.coordinator.drills.fakes import FakeTemporaryCluster, NoRuns, put_snapshot
@@ -339,9 +340,14 @@ def test_drill_schedule_is_validated_like_backup_schedule() -> None:
 
 async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Coordinator) -> None:
     repository = open_repository(coordinator.repository)
-    other = msgspec.structs.replace(repository.read_manifest("s1"), snapshot_id="s2", cluster_id="another")
-    repository.publish_manifest(other)
+    manifest = repository.read_manifest("s1")
+    repository.objects.delete(format_manifest_name("s1"))
+    for cluster_id in ("one", "another"):
+        repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id=cluster_id, cluster_id=cluster_id))
     async with serving(coordinator) as client:
         with pytest.raises(errors.SeveralClusters):
             _ = [answer async for answer in client.run()]
         assert await client.list() == []
+        # With a snapshot of this cluster, `latest` means its history.
+        repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id="own", cluster_id="fake"))
+        assert [answer async for answer in client.run()][-1].drill.snapshot_id == "own"

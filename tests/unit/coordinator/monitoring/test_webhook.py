@@ -1,168 +1,188 @@
-"""Reports of failed, missed and recovered backups, to a real HTTP server."""
+"""Two coordinators report conditions to a real HTTP server, by a clock that the test moves."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import threading
 from collections.abc import Iterator
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.monitoring import webhook
-from coordinator.monitoring.webhook import CHECK_INTERVAL_S, MISSED_AFTER_MS, Webhook
-from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, RunKind
-from coordinator.schedule.scheduler import PolicyStore
+from coordinator.backup.model import ClockReading
+from coordinator.health.conditions import Condition, ConditionKind, Severity
+from coordinator.monitoring import receiver as receiver_module
+from coordinator.monitoring import webhook as webhook_module
+from coordinator.monitoring.alerts import HOLD_MS, REPEAT_MS, AlertTracker
+from coordinator.monitoring.webhook import FOLLOWER_DELAY_MS, Webhook
+from quiesce.errors import NoLeader
+from tests.http_receiver import HttpReceiver, running_receiver
 from tests.unit.coordinator.fakes import FakeCluster
+from tests.waiting import until
 
-HOUR = 3_600_000
-# Midnight.
-START = 1_795_046_400_000
-
-
-class Receiver(ThreadingHTTPServer):
-    """Keeps the bodies that it accepts. `answer` is its status; 0: it never answers."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.answer = 200
-        self.bodies: list[dict[str, Any]] = []
-        self.ended = threading.Event()
-
-    def events(self) -> list[str]:
-        found = [alert["annotations"]["event"] for body in self.bodies for alert in body["alerts"]]
-        self.bodies.clear()
-        return found
+STEP_MS = 5_000
+TOO_OLD = Condition(ConditionKind.SNAPSHOT_TOO_OLD, "nightly", Severity.ERROR, "It is old.", "Run it.", "quiesce x")
+DISK_LOW = Condition(ConditionKind.DISK_LOW, "2", Severity.WARNING, "The disk is low.", "Enlarge it.")
+UNREACHABLE = Condition(ConditionKind.CLUSTER_UNREACHABLE, "", Severity.ERROR, "No node answers.", "Start them.")
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: Receiver
+class Site:
+    """The coordinators `a` and `b`. The first one that runs is the leader."""
 
-    def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if not self.server.answer:
-            self.server.ended.wait(20)
-            return
-        if self.server.answer == 200:
-            assert (self.path, self.headers["Content-Type"]) == ("/T0/secret", "application/json")
-            self.server.bodies.append(body)
-        self.send_response(self.server.answer)
-        # A log-in page, which would answer a GET with 200.
-        self.send_header("Location", "/log-in")
-        self.end_headers()
+    def __init__(self, receiver: HttpReceiver) -> None:
+        self.receiver = receiver
+        self.time_ms = 1_795_046_400_000
+        self.cluster: Any = FakeCluster()
+        self.cluster.cluster_id = "c1"
+        self.webhooks: dict[str, Webhook] = {}
+        self.restart("a")
+        self.restart("b")
 
-    def do_GET(self) -> None:
-        self.send_response(200)
-        self.end_headers()
+    def restart(self, name: str, url: str = "") -> None:
+        self.webhooks[name] = Webhook(
+            url or f"{self.receiver.url}/T0/secret",
+            coordinator=name,
+            clock=lambda: ClockReading(self.time_ms, self.time_ms),
+        )
 
-    def log_message(self, *_: object) -> None:
-        pass
+    async def run(self, duration_ms: int = 120_000, **conditions: list[Condition]) -> list[str]:
+        """Let the named coordinators see their conditions for a time. Return what they have reported."""
+        known_count = len(self.receiver.reports)
+        for _ in range(duration_ms // STEP_MS):
+            self.time_ms += STEP_MS
+            for index, name in enumerate(conditions):
+                await self.webhooks[name].report_conditions(conditions[name], self.cluster, is_leader=index == 0)
+        return [
+            f"{body['commonAnnotations']['coordinator']} {alert['status']} {alert['labels']['kind']}"
+            for body in self.receiver.reports[known_count:]
+            for alert in body["alerts"]
+        ]
 
 
 @pytest.fixture
-def receiver() -> Iterator[Receiver]:
-    with Receiver() as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield server
-        server.ended.set()
-        server.shutdown()
+def site() -> Iterator[Site]:
+    with running_receiver() as receiver:
+        yield Site(receiver)
 
 
-class WebhookFixture:
-    """A nightly policy, and a coordinator that reports what happens to it."""
-
-    def __init__(self, receiver: Receiver) -> None:
-        self.time_ms = START
-        self.policies = PolicyStore(FakeCluster())
-        self.url = f"http://127.0.0.1:{receiver.server_port}/T0/secret"
-        self.webhook = self.coordinator()
-
-    def coordinator(self) -> Webhook:
-        return Webhook(self.url, policies=self.policies, cluster_id=lambda: "c1", clock=lambda: self.time_ms)
-
-    async def change(self, *, failures: int = 0, success_ms: int | None = None) -> None:
-        def changed(policy: BackupPolicy) -> BackupPolicy:
-            table = replace(policy.backups.table, failures=failures)
-            last = policy.backups.last_success_ms if success_ms is None else success_ms
-            return policy.with_runs(RunKind.BACKUP, table=table, last_success_ms=last, last_error="the disk is full")
-
-        await self.policies.update_policy("nightly", changed)
+async def test_condition_is_reported_once_and_then_its_end(site: Site) -> None:
+    assert await site.run(a=[], b=[]) == []
+    assert await site.run(STEP_MS, a=[TOO_OLD], b=[TOO_OLD]) == ["a firing snapshot-too-old"]
+    assert await site.run(a=[replace(TOO_OLD, summary="It is older.")], b=[TOO_OLD]) == []
+    assert await site.run(a=[], b=[]) == ["a resolved snapshot-too-old"]
+    first, last = site.receiver.reports
+    assert (first["status"], last["status"]) == ("firing", "resolved")
+    assert first["text"] == "Quiesce coordinator a:\nError: It is old. Run it. `quiesce x`"
+    for field in ("labels", "fingerprint", "startsAt"):
+        assert first["alerts"][0][field] == last["alerts"][0][field]
+    assert first["alerts"][0]["labels"]["alertname"] == "QuiesceSnapshotTooOld"
 
 
-@pytest.fixture
-async def site(receiver: Receiver) -> WebhookFixture:
-    site = WebhookFixture(receiver)
-    await site.policies.add_policy(
-        BackupPolicy.from_spec(BackupPolicySpec("nightly", every_ms=24 * HOUR, retries=1), START)
-    )
-    return site
-
-
-async def test_failure_is_reported_once_then_recovery(site: WebhookFixture, receiver: Receiver) -> None:
-    await site.change(failures=1)
-    assert await site.webhook.send_due_reports() == CHECK_INTERVAL_S
-    assert receiver.events() == [], "there is another attempt"
-    await site.change(failures=2)
+async def test_lasting_condition_is_repeated_daily(site: Site) -> None:
     for _ in range(2):
-        await site.webhook.send_due_reports()
-    [body] = receiver.bodies
-    [alert] = body["alerts"]
-    assert body["text"] == "The backup of policy nightly has failed: the disk is full"
-    assert (body["status"], alert["status"], alert["startsAt"]) == ("firing", "firing", "2026-11-19T00:00:00.000Z")
-    assert alert["labels"]["policy"] == "nightly"
-    receiver.bodies.clear()
-    # The next night. Another coordinator leads now.
-    site.time_ms += 24 * HOUR
-    await site.change(failures=3)
-    await site.coordinator().send_due_reports()
-    assert receiver.events() == ["failed"]
-    await site.change(success_ms=site.time_ms + HOUR)
-    await site.webhook.send_due_reports()
-    [ended] = receiver.bodies[0]["alerts"]
-    assert (ended["status"], ended["labels"], ended["startsAt"]) == ("resolved", alert["labels"], alert["startsAt"])
-    assert receiver.events() == ["recovered"]
-    await site.change(success_ms=site.time_ms + 2 * HOUR)
-    await site.webhook.send_due_reports()
-    assert receiver.events() == [], "a success is no news"
+        assert await site.run(a=[TOO_OLD], b=[TOO_OLD]) == ["a firing snapshot-too-old"]
+        site.time_ms += REPEAT_MS
 
 
-async def test_missed_run_is_reported(site: WebhookFixture, receiver: Receiver) -> None:
-    site.time_ms += 24 * HOUR + MISSED_AFTER_MS
-    await site.webhook.send_due_reports()
-    assert receiver.events() == []
-    site.time_ms += 1
-    for _ in range(2):
-        await site.webhook.send_due_reports()
-    assert receiver.events() == ["missed"]
-    await site.policies.update_policy(
-        "nightly", lambda now: now.with_runs(RunKind.BACKUP, table=now.backups.table.pause())
-    )
-    await site.webhook.send_due_reports()
-    assert receiver.events() == [], "nothing has succeeded"
-    await site.change(success_ms=site.time_ms)
-    await site.webhook.send_due_reports()
-    assert receiver.events() == ["recovered"]
+async def test_short_condition_is_not_reported_and_flapping_one_once(site: Site) -> None:
+    assert await site.run(HOLD_MS, a=[DISK_LOW]) + await site.run(a=[]) == []
+    reports = []
+    for conditions in [[DISK_LOW], []] * 20:
+        reports += await site.run(STEP_MS, a=conditions)
+    assert reports == ["a firing disk-low"]
 
 
-@pytest.mark.parametrize("answer", [500, 302, 0])
-async def test_a_report_is_repeated_until_it_is_accepted(
-    site: WebhookFixture, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, answer: int
+async def test_change_of_severity_is_reported_without_flapping(site: Site) -> None:
+    disk_full = replace(DISK_LOW, severity=Severity.ERROR)
+    await site.run(a=[DISK_LOW], b=[DISK_LOW])
+    for condition in [disk_full, DISK_LOW] * 20:
+        await site.run(STEP_MS, a=[condition], b=[condition])
+    await site.run(a=[DISK_LOW], b=[DISK_LOW])
+    alerts = [alert for body in site.receiver.reports for alert in body["alerts"]]
+    assert [alert["labels"]["severity"] for alert in alerts] == ["warning", "error", "warning"]
+    assert len({alert["fingerprint"] for alert in alerts}) == 1
+
+
+async def test_follower_reports_what_the_leader_does_not(site: Site) -> None:
+    assert await site.run(FOLLOWER_DELAY_MS, a=[], b=[TOO_OLD]) == []
+    assert await site.run(a=[], b=[TOO_OLD]) == ["b firing snapshot-too-old"]
+    assert await site.run(a=[TOO_OLD], b=[TOO_OLD]) == []
+    # The leader sees the end a little later.
+    assert await site.run(2 * STEP_MS, a=[TOO_OLD], b=[]) + await site.run(a=[], b=[]) == [
+        "b resolved snapshot-too-old"
+    ]
+
+
+@pytest.mark.parametrize("successor", ["a", "b"])
+async def test_successor_repeats_nothing_and_reports_the_end(site: Site, successor: str) -> None:
+    await site.run(a=[TOO_OLD, DISK_LOW], b=[TOO_OLD, DISK_LOW])
+    site.restart("a")
+    assert await site.run(120_000, **{successor: [TOO_OLD]}) == [f"{successor} resolved disk-low"]
+    assert await site.run(a=[], b=[]) == [f"{successor} resolved snapshot-too-old"]
+
+
+async def test_death_after_reporting_an_end_hides_no_later_alert(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def die(*_: object) -> None:
+        raise SystemError
+
+    await site.run(a=[TOO_OLD])
+    with monkeypatch.context() as patch:
+        patch.setattr(AlertTracker, "mark_sent", die)
+        with pytest.raises(SystemError):
+            await site.run(a=[])
+    assert site.receiver.reports[-1]["status"] == "resolved"
+    site.restart("a")
+    assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
+
+
+async def test_unknown_condition_is_not_resolved(site: Site) -> None:
+    await site.run(a=[DISK_LOW])
+    assert await site.run(a=[replace(UNREACHABLE, kind=ConditionKind.STATE_UNKNOWN)]) == ["a firing state-unknown"]
+
+
+@pytest.mark.parametrize("fault", ["write", "scan", "hang"])
+async def test_each_coordinator_reports_once_without_the_cluster(
+    site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(webhook, "_RESPONSE_TIMEOUT_S", 0.2)
-    await site.change(failures=2)
-    receiver.answer = answer
-    with capture_logs() as logs:
-        async with asyncio.timeout(60):
-            assert [await site.webhook.send_due_reports() for _ in range(3)] == [10, 20, 40]
-    assert len(logs) == 3
+    def refuse(*_: object, **__: object) -> None:
+        raise NoLeader
+
+    async def hang(*_: object, **__: object) -> Any:
+        yield await asyncio.Event().wait()
+
+    await site.run(a=[DISK_LOW], b=[DISK_LOW])
+    with monkeypatch.context() as patch:
+        patch.setattr(webhook_module, "_SYNC_TIMEOUT_S", 0.001 if fault == "hang" else 3)
+        patch.setattr(site.cluster, *(("scan", hang) if fault == "hang" else (fault, refuse)))
+        reports = await site.run(a=[UNREACHABLE], b=[UNREACHABLE])
+    # The low disk is unknown now, not resolved.
+    assert reports == ["a firing cluster-unreachable", "b firing cluster-unreachable"]
+    assert len({body["alerts"][0]["fingerprint"] for body in site.receiver.reports[1:]}) == 2
+    reports = await site.run(a=[DISK_LOW], b=[DISK_LOW])
+    assert reports == ["a resolved cluster-unreachable", "b resolved cluster-unreachable"]
+
+
+@pytest.mark.parametrize("status", [500, 302, 0])
+async def test_a_report_is_repeated_until_it_is_accepted(
+    site: Site, monkeypatch: pytest.MonkeyPatch, status: int
+) -> None:
+    site.receiver.status = status
+    with monkeypatch.context() as patch, capture_logs() as logs:
+        patch.setattr(receiver_module, "_RESPONSE_TIMEOUT_S", 10 if status else 0.05)
+        assert await site.run(30_000, a=[TOO_OLD]) == []
+    assert len(logs) == 3, "after 0, 5 and 15 s"
     assert "secret" not in str(logs)
-    receiver.answer = 200
-    assert await site.webhook.send_due_reports() == CHECK_INTERVAL_S
-    assert receiver.events() == ["failed"]
-    receiver.answer = answer
-    await site.change(failures=3)
-    assert await site.webhook.send_due_reports() == 10
+    await until(lambda: site.receiver.refused_count == 3)
+    site.receiver.status = 200
+    assert await site.run(a=[TOO_OLD]) == ["a firing snapshot-too-old"]
+
+
+async def test_stop_ends_only_the_alerts_about_another_cluster(site: Site) -> None:
+    wrong_cluster = replace(UNREACHABLE, kind=ConditionKind.WRONG_CLUSTER)
+    await site.run(a=[TOO_OLD, wrong_cluster], b=[UNREACHABLE])
+    site.receiver.reports.clear()
+    for webhook in site.webhooks.values():
+        await webhook.report_stop()
+    [report] = site.receiver.reports
+    assert [(alert["status"], alert["labels"]["kind"]) for alert in report["alerts"]] == [("resolved", "wrong-cluster")]

@@ -85,6 +85,10 @@ class Coordinator:
             )
         )
 
+    async def run_due_retention(self) -> None:
+        for route in await self.keeper.list_routes():
+            await self.keeper.run_due_retention(route)
+
     def snapshot_ids(self) -> list[str]:
         return [manifest.snapshot_id for manifest in open_repository(self.repository).list_snapshots()]
 
@@ -134,7 +138,7 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
     assert list((await snapshots.explain("s3")).decision.reasons) == ["last 2 of 2"]
     assert list((await snapshots.explain("s1")).decision.reasons) == ["pinned: the auditors look at it (ann)"]
     assert not (await snapshots.explain("s0")).decision.keep
-    assert "only `quiesce snapshots delete`" in (await snapshots.explain("by-hand")).decision.reasons[0]
+    assert "only an operator" in (await snapshots.explain("by-hand")).decision.reasons[0]
     assert "another cluster" in (await snapshots.explain("elsewhere")).decision.reasons[0]
 
     applied = await client.apply("nightly")
@@ -198,7 +202,7 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncReten
     assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).decision.reasons[0]
     done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
     await coordinator.policies.update_policy("nightly", lambda policy: record_copy_success(policy, done, 2))
-    await coordinator.keeper.run_due_retention()
+    await coordinator.run_due_retention()
     assert coordinator.snapshot_ids() == ["s2"]
 
 
@@ -396,12 +400,12 @@ async def test_a_paused_policy_removes_nothing(running: tuple[Coordinator, Async
         coordinator.snapshot(f"s{number}", START + number, repository=elsewhere)
     before = list_files(elsewhere)
     coordinator.time_ms += 3 * DAY_MS
-    await coordinator.keeper.run_due_retention()
+    await coordinator.run_due_retention()
     assert list_files(elsewhere) == before
     await coordinator.policies.update_policy(
         "nightly", lambda policy: policy.with_runs(RunKind.BACKUP, table=paused.resume(START))
     )
-    await coordinator.keeper.run_due_retention()
+    await coordinator.run_due_retention()
     assert [one.snapshot_id for one in open_repository(elsewhere).list_snapshots()] == ["s2"]
 
 

@@ -244,6 +244,8 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
     damaged = errors.DamagedObject(object="packs/1", repository="r", detail="its bytes do not fit its digest")
     cluster.fail["worker"] = [damaged] * 2
+    published: list[str] = []
+    coordinator.scheduler.on_published = lambda policy_name, _snapshot_id: published.append(policy_name)
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1, "failed")
     policy = await client.get("hourly")
@@ -258,10 +260,12 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     coordinator.at(START + HOUR + 30 * MINUTE)
     await asyncio.sleep(0.1)
     assert len(await list_job_ids(coordinator, "failed")) == 2
+    assert published == []
     coordinator.at(START + 2 * HOUR)
     await wait_for_jobs(coordinator, 1)
     policy = await client.get("hourly")
     assert (policy.failures, policy.alarm, policy.last_error) == (0, False, "")
+    assert published == ["hourly"]
 
 
 async def test_a_run_that_cannot_begin_fails_or_waits(
@@ -297,6 +301,22 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     await wait_for_jobs(coordinator, 2)
     # There is one event, even after several attempts.
     assert sum("waits" in event.text for event in (await client.get("hourly")).events) == 1
+
+
+async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], cluster: FakeCluster) -> None:
+    coordinator, client = running
+    cluster.worker_may_end.clear()
+    for name in ("a", "b"):
+        await client.create(make_policy_spec(name))
+    await client.run("a")
+    await until(lambda: cluster.drained)
+    # The id of a run contains its time.
+    coordinator.at(START + MINUTE)
+    for name in ("a", "b"):
+        await client.run(name)
+    cluster.worker_may_end.set()
+    await wait_for_jobs(coordinator, 3)
+    assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["a", "b", "a"]
 
 
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])

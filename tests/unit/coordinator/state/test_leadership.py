@@ -65,7 +65,7 @@ async def test_a_cluster_that_hangs_does_not_delay_the_release(monkeypatch: pyte
     leader = candidates.start("one")
     await asyncio.wait_for(leader.gained.wait(), 5)
     monkeypatch.setattr(candidates.cluster, "write", lambda *_, **__: asyncio.Event().wait())
-    await asyncio.wait_for(leader.release(), 5)
+    await asyncio.wait_for(leader.release(0.1), 5)
     assert not leader.is_leader
     await candidates.kill("one")
 
@@ -89,7 +89,7 @@ async def test_standby_takes_over_when_leader_dies() -> None:
     again = candidates.start("one")
     await asyncio.sleep(0.3)
     assert (again.is_leader, other.is_leader) == (False, True)
-    await other.release()
+    await other.release(3)
     await candidates.kill("other")
     await asyncio.wait_for(again.gained.wait(), 5)
     await candidates.kill("one")

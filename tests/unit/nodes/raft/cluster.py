@@ -145,7 +145,7 @@ class InProcessNode:
             on_removed=self.gone.set,
             options=options,
         )
-        self.server = PeerServer(to_internal_address(members[node_id]))
+        self.server = PeerServer(node_id, to_internal_address(members[node_id]))
 
     async def start(self) -> None:
         await self.consensus.start()
@@ -160,7 +160,7 @@ class InProcessNode:
 async def send(node: InProcessNode, sender: int, *messages: bytes, cluster_id: str = CLUSTER_ID) -> None:
     """Send messages as a peer does, and raise the refusal, if any."""
     caller = PeerHello(cluster_id=cluster_id, from_node_id=sender)
-    async with open_peer_call(node.server.address, PeerHello.METHOD_SEND_MESSAGES, caller) as call:
+    async with open_peer_call(node.id, node.server.address, PeerHello.METHOD_SEND_MESSAGES, caller) as call:
         await call.send(RaftBatch(messages=messages), timeout_s=10)
         await asyncio.wait([call.ended], timeout=0.1)
         if call.ended.done():

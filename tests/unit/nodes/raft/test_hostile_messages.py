@@ -181,7 +181,7 @@ async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> No
 async def acknowledged(node: InProcessNode, *, by: InProcessNode) -> GetAcknowledgedResponse:
     caller = PeerHello(cluster_id=CLUSTER_ID, from_node_id=by.id)
     method, request = PeerHello.METHOD_GET_ACKNOWLEDGED, GetAcknowledgedRequest()
-    return await call_peer(node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
+    return await call_peer(node.id, node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
 
 
 async def test_leader_reports_acknowledged_index(tmp_path: Path) -> None:

@@ -1,10 +1,11 @@
 import asyncio
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from nodes.raft.peers import PeerClocks, PeerLink
+from nodes.raft.peers import DiskState, PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
@@ -30,7 +31,7 @@ async def test_link_reconnects_to_stalled_peer(monkeypatch):
     monkeypatch.setattr("nodes.raft.peers._WRITE_TIMEOUT_S", 0.3)
     peer, lost = StalledPeer(), []
     address = free_address(2)
-    server = PeerServer(to_internal_address(address))
+    server = PeerServer(2, to_internal_address(address))
     await server.start()
     server.set_handlers({PeerHello.METHOD_SEND_MESSAGES: peer.receive_messages})
     sender = PeerLink(
@@ -39,7 +40,7 @@ async def test_link_reconnects_to_stalled_peer(monkeypatch):
         address=address,
         max_bytes=1 << 24,
         clock=lambda: 0.0,
-        disk_full=False,
+        disk_state=DiskState(),
         on_unreachable=lost.append,
         on_refused=lambda _: None,
     )
@@ -51,6 +52,36 @@ async def test_link_reconnects_to_stalled_peer(monkeypatch):
     assert lost
     await sender.stop()
     await server.stop()
+
+
+async def test_link_leaves_an_address_at_which_another_node_answers() -> None:
+    received_by: asyncio.Queue[int] = asyncio.Queue()
+    addresses = {node_id: free_address(node_id) for node_id in (2, 3)}
+    servers = [PeerServer(node_id, to_internal_address(address)) for node_id, address in addresses.items()]
+
+    async def record_call(node_id: int, _call: IncomingCall) -> None:
+        received_by.put_nowait(node_id)
+        await asyncio.Event().wait()
+
+    for node_id, server in zip(addresses, servers, strict=True):
+        await server.start()
+        server.set_handlers({PeerHello.METHOD_SEND_MESSAGES: partial(record_call, node_id)})
+    link = PeerLink(
+        hello=PeerHello(cluster_id="c", from_node_id=1),
+        peer_id=2,
+        address=addresses[3],
+        max_bytes=1 << 24,
+        clock=lambda: 0.0,
+        disk_state=DiskState(),
+        on_unreachable=lambda _: None,
+        on_refused=lambda _: None,
+    )
+    link.alternative_address = addresses[2]
+    link.start()
+    assert await received_by.get() == 2
+    await link.stop()
+    for server in servers:
+        await server.stop()
 
 
 WEEK_MS = 7 * 24 * 3_600_000

@@ -383,7 +383,7 @@ async def test_stalled_sender_times_out_and_received_data_stays(tmp_path):
 
 
 async def test_checkpoint_respects_disk_reserve(tmp_path):
-    world = ReceiverHarness(tmp_path, reserve_bytes=1 << 60)
+    world = ReceiverHarness(tmp_path, get_reserve_bytes=lambda: 1 << 60)
     sender = world.sender()
     with pytest.raises(DiskFull) as caught:
         await world.send_offer(sender)

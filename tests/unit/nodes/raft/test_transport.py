@@ -90,7 +90,7 @@ async def answers() -> FakeHandlers:
 
 @pytest.fixture
 async def server(answers: FakeHandlers) -> AsyncIterator[PeerServer]:
-    server = PeerServer(to_internal_address(free_address(2)))
+    server = PeerServer(2, to_internal_address(free_address(2)))
     await server.start()
     server.set_handlers({PeerHello.METHOD_MEET: answers.meet, PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
     yield server
@@ -99,7 +99,7 @@ async def server(answers: FakeHandlers) -> AsyncIterator[PeerServer]:
 
 async def send_bootstrap_request(server: PeerServer) -> bool:
     request = MeetRequest(initial_member_ids=[1, 2])
-    answer = await call_peer(server.address, PeerHello.METHOD_MEET, CALLER, request, MeetResponse, timeout_s=10)
+    answer = await call_peer(2, server.address, PeerHello.METHOD_MEET, CALLER, request, MeetResponse, timeout_s=10)
     return answer.has_met_all
 
 
@@ -137,7 +137,7 @@ async def test_caller_certificate_is_verified(
     create_authority(tmp_path / "other")
     issue_certificate(tmp_path, "node-3", tmp_path / "node-3", days=1)
     use(tmp_path / "node-3")
-    server = PeerServer(to_internal_address(free_address(3)))
+    server = PeerServer(2, to_internal_address(free_address(3)))
     await server.start()
     server.set_handlers({PeerHello.METHOD_MEET: answers.meet})
     if name == "www":
@@ -167,7 +167,7 @@ async def test_unknown_method_is_refused(server: PeerServer) -> None:
 
 async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -> None:
     async def send() -> None:
-        async with open_peer_call(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(2, server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             while True:
                 await call.send(StateChunk(data=bytes(1 << 18)), timeout_s=10)
 
@@ -181,11 +181,11 @@ async def test_a_call_lasts_as_long_as_the_other_node_is_alive(
 ) -> None:
     monkeypatch.setattr(transport, "PEER_SILENCE_S", 3.0)
     await server.stop()
-    again = PeerServer(server.address)
+    again = PeerServer(2, server.address)
     await again.start()
     again.set_handlers({PeerHello.METHOD_TRANSFER_STATE: answers.receive_state})
     try:
-        async with open_peer_call(again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(2, again.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             await call.send(StateChunk(last=True), timeout_s=10)
             with pytest.raises(DeadlineExceeded):
                 await call.receive_response(StateInstalled, timeout_s=4.0)
@@ -199,7 +199,7 @@ async def test_call_to_hanging_node_times_out(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(transport, "PEER_SILENCE_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as hanging:
         address = "{}:{}".format(*hanging.getsockname())
-        async with open_peer_call(address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+        async with open_peer_call(2, address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
             with pytest.raises(Unavailable, match="hangs"):
                 await call.receive_response(StateInstalled, timeout_s=10)
 
@@ -258,7 +258,7 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
 
 async def test_idle_connections_are_evicted_for_new_ones(server: PeerServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PEER_CONNECTIONS", 5)
-    async with open_peer_call(server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
+    async with open_peer_call(2, server.address, PeerHello.METHOD_TRANSFER_STATE, CALLER) as call:
         strangers = []
         for _ in range(20):
             strangers.append(await connect(server))
@@ -273,9 +273,9 @@ async def test_idle_connections_are_evicted_for_new_ones(server: PeerServer, mon
 
 def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() -> None:
     async def send_late() -> None:
-        server = PeerServer(to_internal_address(free_address(2)))
+        server = PeerServer(2, to_internal_address(free_address(2)))
         await server.start()
-        async with open_peer_call(server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
+        async with open_peer_call(2, server.address, PeerHello.METHOD_SEND_MESSAGES, CALLER) as call:
             call._writer.transport.abort()
             await asyncio.sleep(0)
             with pytest.raises(Unavailable):
@@ -285,3 +285,12 @@ def test_a_message_after_the_connection_was_closed_fails_with_a_typed_error() ->
     # The daemon's event loop refuses writes to a closed connection, and that of other tests does not.
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(send_late())
+
+
+async def test_unresolved_name_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_to_resolve(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(asyncio, "open_connection", fail_to_resolve)
+    with pytest.raises(Unavailable, match="its name cannot be resolved: Temporary failure"):
+        await call_peer(2, "db2.test:17101", PeerHello.METHOD_MEET, CALLER, MeetRequest(), MeetResponse, timeout_s=1)

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from nodes.config import parse_node_config
 from nodes.raft.consensus import choose_next_leader
 from nodes.raft.node import PeerProgress
-from nodes.service.free_space import (
-    SMALL_APPEND_BYTES,
-    FreeSpaceMonitor,
-    Watermark,
-    compute_bytes_needed_to_start,
-    wait_for_free_space,
-)
+from nodes.raft.peers import DiskState
+from nodes.service.ballast import wait_for_free_space
+from nodes.service.free_space import FreeSpaceMonitor
 from nodes.service.requests import Proposer
 from nodes.service.serving import MemberProgress
+from nodes.service.watermark import SMALL_APPEND_BYTES, Watermark
+from nodes.service.writes import may_use_reserve
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, NotLeader
+from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
+from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from tests.virtual_time import in_virtual_time
 
@@ -41,11 +43,16 @@ class FakeNode:
         self.proposed: list[str] = []
         self.members = [1, 2, 3]
         self.down: set[int] = set()
+        self.leader_disk_state = DiskState()
+        self.exhausted: set[int] = set()
         self.drained_node_id: int | None = None
 
     def check_can_propose(self) -> None:
         if not self.is_leader:
             raise NotLeader(node_id=1, leader_address="n:2")
+
+    def get_peers_without_reserve(self) -> set[int]:
+        return self.exhausted
 
     def get_peers_with_full_disk(self) -> set[int]:
         return self.full
@@ -63,8 +70,11 @@ class FakeNode:
             raise DeadlineExceeded(operation="the read barrier", seconds=timeout_s)
         return 5
 
-    def report_disk_full(self, *, full: bool) -> None:
+    def report_disk_state(self, disk_state: DiskState) -> None:
         pass
+
+    def get_leader_disk_state(self) -> DiskState:
+        return self.leader_disk_state
 
     async def transfer_leadership(self, *, without: tuple[int | None, ...], timeout_s: float) -> int:
         peers = {node: PeerProgress(10 + node, node not in self.down) for node in self.members}
@@ -88,19 +98,30 @@ class FakeLogClock:
 
 
 def make_monitor(
-    free: int, node: FakeNode | None = None, proposals: Proposer | None = None
+    free: int, node: FakeNode | None = None, watermark: Watermark | None = None
 ) -> tuple[FakeNode, Watermark, FreeSpaceMonitor]:
     node = node or FakeNode()
-    mark = Watermark(lambda: free, RESERVE)
+    mark = watermark or Watermark(lambda: free, RESERVE)
     watch = FreeSpaceMonitor(
         node_id=1,
         path=Path("/data"),
         watermark=mark,
         consensus=node,  # type: ignore[arg-type]
-        proposals=proposals or Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1)),  # type: ignore[arg-type]
+        compactor=Mock(),
+        count_dropped_databases=lambda: 1,
         serving_control=node,  # type: ignore[arg-type]
     )
     return node, mark, watch
+
+
+def find_refusal(monitor: FreeSpaceMonitor) -> DiskFull | None:
+    """Return the error for the write of a client, or None."""
+    monitor.exchange_disk_state()
+    try:
+        with monitor.admit_command(1, False):
+            return None
+    except DiskFull as error:
+        return error
 
 
 async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
@@ -114,7 +135,7 @@ async def run_monitor_once(watch: FreeSpaceMonitor) -> None:
 async def test_monitor_does_nothing_with_enough_free_space() -> None:
     node, _, watch = make_monitor(5000)
     await run_monitor_once(watch)
-    assert (node.transferred, node.fallen, node.avoids_leadership, watch.find_disk_full_error()) == (
+    assert (node.transferred, node.fallen, node.avoids_leadership, find_refusal(watch)) == (
         [],
         [],
         False,
@@ -138,7 +159,7 @@ async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None
     node.full = {2, 3}
     await run_monitor_once(watch)
     assert node.transferred == []
-    refusal = watch.find_disk_full_error()
+    refusal = find_refusal(watch)
     assert isinstance(refusal, DiskFull)
     assert "/data has 900 B left" in str(refusal)
     assert int(refusal.fields["retry_ms"]) > 0
@@ -184,59 +205,92 @@ def test_leader_refuses_writes_that_no_majority_can_store(
 ) -> None:
     node, _, watch = make_monitor(5000)
     node.members, node.down, node.full = [*range(1, members + 1)], down, full
-    refusal = watch.find_disk_full_error()
+    refusal = find_refusal(watch)
     assert (refusal is not None) is bool(refused)
     assert refused in str(refusal)
     # The refusal ends with its cause.
     node.full = set()
-    assert watch.find_disk_full_error() is None
+    assert find_refusal(watch) is None
 
 
-async def test_commands_that_need_no_space_are_proposed_on_full_disk() -> None:
+def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
+    node, _, watch = make_monitor(5000)
+    node.members, node.down, node.full = [1, 2, 3], {3}, {2}
+    watch.exchange_disk_state()
+    with watch.admit_command(10, may_use_reserve=True):
+        pass
+    node.exhausted = {2}
+    watch.exchange_disk_state()
+    with pytest.raises(DiskFull, match="node 2"), watch.admit_command(10, may_use_reserve=True):
+        pass
+
+
+@pytest.mark.parametrize("free", [900, 100])
+async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> None:
     node = FakeNode()
     proposals = Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
-    _, mark, watch = make_monitor(900, node, proposals)
-    watch.publish_disk_state()
+    proposals.admit_command = make_monitor(free, node)[2].admit_command
     with pytest.raises(DiskFull):
         await proposals.propose_writes([b"data"], timeout_s=1)
-    for command, request in {"open_session": {}, "create_database": {}, "checkpoint": {}}.items():
-        with pytest.raises(DiskFull):
-            await proposals.propose(timeout_s=1, **{command: request})
+    with pytest.raises(DiskFull):
+        await proposals.propose(timeout_s=1, create_database={"name": "shop"})
+    # A log-in begins with this.
+    proposals.check_accepts_writes()
     for command in ("drop_database", "undrain", "advance_clock", "change_membership"):
         await proposals.propose(timeout_s=1, **{command: {}})
-    # It only settles a sequence number.
-    await proposals.propose_writes([b"data"], needs_space=False, timeout_s=1)
-    assert node.proposed == ["drop_database", "undrain", "advance_clock", "change_membership", "write"]
-    # The leader elsewhere may have room.
+    system = {"create_database": {"name": "system"}, "alter_schema": {"database": "system"}}
+    for command, request in {"open_session": {}, "drain": {}, "checkpoint": {}, **system}.items():
+        with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
+            await proposals.propose(timeout_s=1, **{command: request})
+    # The leader elsewhere may have free space.
     node.is_leader = False
     with pytest.raises(NotLeader):
         await proposals.propose_writes([b"data"], timeout_s=1)
-    assert proposals.growth_bytes == 0
-    node.is_leader, mark.full, mark.free = True, False, 5000
-    watch.publish_disk_state()
-    await proposals.propose_writes([b"data"], timeout_s=1)
-    assert proposals.growth_bytes > 0
 
 
-async def test_writes_since_last_measurement_are_counted() -> None:
-    node = FakeNode()
-    proposals = Proposer(node, FakeLogClock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
-    _, _, watch = make_monitor(1100, node, proposals)
-    watch.publish_disk_state()
-    proposals.check_accepts_writes()
-    proposals.growth_bytes = 50
-    watch.publish_disk_state()
-    with pytest.raises(DiskFull):
-        proposals.check_accepts_writes()
+def test_only_small_writes_of_coordinators_may_use_reserve() -> None:
+    small, large = ([create_blob(bytes(size), cluster=1)] for size in (100, MEBIBYTE))
+    assert may_use_reserve(WriteRequest(database="system", operations=small))
+    assert may_use_reserve(WriteRequest(database="shop"))
+    assert not may_use_reserve(WriteRequest(database="system", operations=large))
+    assert not may_use_reserve(WriteRequest(database="shop", operations=small))
+
+
+def test_commands_count_until_they_are_applied_and_measured() -> None:
+    _, watermark, monitor = make_monitor(1100)
+    with monitor.admit_command(50, False):
+        watermark.measure_free_space()
+        assert not watermark.accepts_write(1)
+    assert not watermark.accepts_write(1)
+    watermark.measure_free_space()
+    assert watermark.accepts_write(1)
+    assert not watermark.accepts_write(200)
+
+
+@pytest.mark.parametrize(
+    ("leader", "accepted"),
+    [
+        (DiskState(dropped_databases=1), False),
+        (DiskState(dropped_databases=2), True),
+        (DiskState(refuses_writes=True), True),
+    ],
+)
+def test_follower_uses_reserve_only_if_that_helps(leader: DiskState, accepted: bool) -> None:
+    watermark = Watermark(lambda: LARGE_RESERVE // 4, LARGE_RESERVE)
+    node, _, monitor = make_monitor(0, watermark=watermark)
+    node.leader_disk_state = leader
+    monitor.exchange_disk_state()
+    assert watermark.admit_append(MEBIBYTE) is accepted
+    assert (watermark.get_transfer_threshold() < watermark.free) is accepted
 
 
 async def test_start_waits_for_free_space() -> None:
     stop = asyncio.Event()
     left = [10, 10, 400]
-    assert await wait_for_free_space(Path("/"), 1000, stop, lambda _: left.pop(0)) is True
+    assert await wait_for_free_space(Path("/"), 250, stop, lambda _: left.pop(0)) is True
     assert left == []
     stop.set()
-    assert await wait_for_free_space(Path("/"), 1000, stop, lambda _: 10) is False
+    assert await wait_for_free_space(Path("/"), 250, stop, lambda _: 10) is False
 
 
 MEBIBYTE = 1 << 20
@@ -255,29 +309,18 @@ class FakeDisk:
 
 def test_watermark_has_hysteresis_above_reserve() -> None:
     disk = FakeDisk(LARGE_RESERVE)
-    log_position = Watermark(disk, LARGE_RESERVE)
-    assert (log_position.full, log_position.accepts_writes) == (False, True)
-    disk.free = LARGE_RESERVE - 1
-    assert log_position.measure_free_space() is True
-    assert (log_position.full, log_position.accepts_writes) == (True, False)
-    disk.free = LARGE_RESERVE + 1
-    assert log_position.measure_free_space() is False
-    assert not log_position.accepts_writes
-    disk.free = LARGE_RESERVE + LARGE_RESERVE // 5
-    assert log_position.measure_free_space() is True
-    assert log_position.accepts_writes
+    watermark = Watermark(disk, LARGE_RESERVE)
+    for extra_bytes, full in ((0, False), (-1, True), (1, True), (LARGE_RESERVE // 5, False)):
+        disk.free = LARGE_RESERVE + extra_bytes
+        watermark.measure_free_space()
+        assert (watermark.full, watermark.accepts_write(1)) == (full, not full)
 
 
-def test_in_flight_writes_count_against_free_space() -> None:
-    disk = FakeDisk(LARGE_RESERVE + 10 * MEBIBYTE)
-    log_position = Watermark(disk, LARGE_RESERVE)
-    log_position.count_written_bytes(2 * MEBIBYTE)
-    assert log_position.accepts_writes
-    log_position.count_written_bytes(1 * MEBIBYTE)
-    assert not log_position.accepts_writes
-    # A look says what has become of it.
-    assert log_position.measure_free_space() is False
-    assert log_position.accepts_writes
+def test_writes_and_appends_leave_space_for_largest_compaction() -> None:
+    watermark = Watermark(FakeDisk(3 * LARGE_RESERVE), LARGE_RESERVE)
+    watermark.compaction_bytes = 3 * LARGE_RESERVE
+    assert not watermark.accepts_write(1)
+    assert not watermark.admit_append(MEBIBYTE)
 
 
 @pytest.mark.parametrize(
@@ -290,34 +333,31 @@ def test_in_flight_writes_count_against_free_space() -> None:
     ],
 )
 def test_follower_accepts_smaller_appends_as_disk_fills(free: int, large: bool, small: bool) -> None:
-    log_position = Watermark(FakeDisk(free), LARGE_RESERVE)
-    assert log_position.accepts_append(SMALL_APPEND_BYTES + 1) is large
-    assert log_position.accepts_append(SMALL_APPEND_BYTES) is small
+    watermark = Watermark(FakeDisk(free), LARGE_RESERVE)
+    assert watermark.admit_append(SMALL_APPEND_BYTES + 1) is large
+    assert watermark.admit_append(SMALL_APPEND_BYTES) is small
 
 
 def test_failed_measurement_keeps_previous_state() -> None:
     disk = FakeDisk(-1)
-    log_position = Watermark(disk, LARGE_RESERVE)
-    assert log_position.accepts_writes
+    watermark = Watermark(disk, LARGE_RESERVE)
+    assert watermark.accepts_write(1)
     disk.free = 5
-    log_position.measure_free_space()
+    watermark.measure_free_space()
     disk.free = -1
-    log_position.measure_free_space()
-    assert (log_position.free, log_position.full) == (5, True)
+    watermark.measure_free_space()
+    assert (watermark.free, watermark.full) == (5, True)
 
 
 def test_zero_reserve_refuses_nothing() -> None:
-    log_position = Watermark(FakeDisk(0), 0)
-    assert log_position.accepts_writes
-    assert log_position.accepts_append(1 << 30)
-    assert compute_bytes_needed_to_start(0) == 0
+    watermark = Watermark(FakeDisk(0), 0)
+    assert watermark.accepts_write(1)
+    assert watermark.admit_append(1 << 30)
 
 
 def test_disk_reserve_configuration(tmp_path: Path) -> None:
     assert 0 < compute_default_reserve_bytes(tmp_path) <= 1 << 30
     assert read_free_bytes(tmp_path) > 0
-    assert compute_bytes_needed_to_start(1 << 30) == 128 * MEBIBYTE
-    assert compute_bytes_needed_to_start(64 * MEBIBYTE) == 16 * MEBIBYTE
     values = {"node_id": 1, "data": "d"}
     assert parse_node_config(values).disk_reserve is None
     assert parse_node_config({**values, "disk_reserve": "512MiB"}).disk_reserve == 512 * MEBIBYTE

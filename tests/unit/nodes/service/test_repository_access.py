@@ -36,12 +36,15 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responds = threading.Event()
-    monkeypatch.setattr(snapshots, "_try_repository_write", lambda *_: responds.wait(30) and None)
+    monkeypatch.setattr(
+        snapshots, "_try_repository_write", lambda location, _: (location == "/other" or responds.wait(30)) and None
+    )
     node = runner()
     first = asyncio.create_task(node.check_repository(str(tmp_path)))
     await asyncio.sleep(0)
     with pytest.raises(NodeCannotWrite, match="has not ended"):
         await node.check_repository(str(tmp_path))
+    await node.check_repository("/other")
     responds.set()
     await first
     await node.check_repository(str(tmp_path))

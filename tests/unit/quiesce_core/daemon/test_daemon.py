@@ -16,7 +16,7 @@ from prometheus_client import Metric
 
 from quiesce.errors import AddressInUse
 from quiesce_core.daemon import metrics, process
-from quiesce_core.daemon.http_post import post_json
+from quiesce_core.daemon.http_client import post_json
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, read_resident_bytes
 from quiesce_core.server.measurements import RequestCounts

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.health.conditions import Condition, ConditionKind
+from coordinator.health.rules import find_conditions
+from coordinator.health.state import HealthState
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryLocked, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository import open_repository, verify_snapshot
@@ -23,8 +26,6 @@ from quiesce_core.repository.recovery_kit import (
     write_authority,
 )
 from quiesce_core.server.certificates import issue_certificate
-from quiesce_tools.cli.doctor import Problem, Severity
-from quiesce_tools.cli.doctor.cluster import ClusterView, check_recovery_kit
 from quiesce_tools.cli.main import run
 from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.sampling import sample
@@ -359,7 +360,7 @@ def test_key_test_needs_no_right_to_write(monkeypatch: pytest.MonkeyPatch, capsy
     assert re.search(r"opens .*not recorded", " ".join(capsys.readouterr().out.split()))
 
 
-def find_kit_problems(key_file: str = "cluster.key", **more_repositories: str) -> list[Problem]:
+def find_kit_problems(key_file: str = "cluster.key", **more_repositories: str) -> list[Condition]:
     """Return what the doctor says if a coordinator has these keys and repositories."""
     statuses = []
     for name, path in {"default": "main", "offsite": "copy", **more_repositories}.items():
@@ -367,8 +368,8 @@ def find_kit_problems(key_file: str = "cluster.key", **more_repositories: str) -
         kits = check_receipts(repository, repository.location, Path("certs/ca.crt").read_bytes())
         actual = repository.protection.to_message()
         statuses.append(RepositoryStatus(name=name, address=repository.location, actual=actual, kits=kits))
-    problems = check_recovery_kit(ClusterView(now_ms=1, repositories=statuses))
-    return [problem for problem in problems if problem.severity is not Severity.OK]
+    conditions = find_conditions(HealthState(now_ms=1, repositories=statuses))
+    return [condition for condition in conditions if condition.kind == ConditionKind.KIT_OUTDATED]
 
 
 @pytest.mark.parametrize(
@@ -390,9 +391,8 @@ def test_doctor_asks_for_a_new_kit_and_its_remedy_works(
     for command in commands:
         run_ok(command)
     [problem] = find_kit_problems(**repositories)
-    assert text in problem.text
-    [remedy] = re.findall(r"quiesce (kit write [^`]*)", problem.remedy)
-    run_ok(remedy)
+    assert text in problem.summary
+    run_ok(problem.command.removeprefix("quiesce "))
     assert find_kit_problems(**repositories) == []
 
 

@@ -435,6 +435,8 @@ async def test_latencies_exclude_refused_calls() -> None:
     async with ServerFixture(max_calls=2, latencies={"/quiesce.v1.Records/Get": waits}) as served:
         await served.stub.Get(get())
         await served.stub.Scan(record_pb2.ScanRequest()).read()
+        # A coordinator must not measure its own calls.
+        await served.stub.Get(record_pb2.GetRequest(database="system"))
         assert len(waits) == 1
         served.records.error = NotLeader(node_id=1, leader_id=2, address="a")
         await refusal(served.stub.Get(get()))
@@ -445,7 +447,7 @@ async def test_latencies_exclude_refused_calls() -> None:
         served.records.hold.clear()
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
-        await until(lambda: served.records.entered == 5)
+        await until(lambda: served.records.entered == 6)
         assert isinstance(await refusal(served.stub.Get(get())), Overloaded)
         for call in given_up:
             await refusal(call)

@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import shutil
 import ssl
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
+from quiesce.client import AsyncClient
 from quiesce.client.connections import Connection, ConnectionPool
-from quiesce.errors import InvalidRequest
+from quiesce.errors import FileUnusable, InvalidRequest, Unavailable
 from quiesce.rpc import tls
 from quiesce_core.server import signed_tokens
-from quiesce_core.server.certificates import add_authority, create_authority, issue_certificate, remove_old_authority
+from quiesce_core.server.certificates import (
+    add_authority,
+    create_authority,
+    issue_certificate,
+    read_certificate_info,
+    read_daemon_expiry,
+    remove_old_authority,
+)
 from quiesce_core.server.daemon_certificate import DaemonCertificate
-from quiesce_core.server.tls import check_own_certificate
+from quiesce_core.server.server import RpcServer
+from quiesce_core.server.tls import check_own_certificate, diagnose_own_certificate
+from quiesce_tools.cli.main import run
+from tests.authorities import change_authority_end
 
 
 @pytest.fixture
@@ -86,3 +98,34 @@ def test_daemon_logs_invalid_own_certificate_at_start(
     with capture_logs() as logs:
         check_own_certificate()
     assert [reason in line["reason"] for line in logs] == ([True] if reason else [])
+
+
+def test_certificate_never_outlasts_its_authority(certificates: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    end = datetime.now(UTC).replace(microsecond=0) + timedelta(days=10)
+    change_authority_end(certificates, end)
+    assert run(["certs", "issue", "node-2", "--directory", str(certificates)]) == 0
+    assert read_certificate_info(certificates / "node-2/tls.crt").expires == end
+    assert "certs rotate" in capsys.readouterr().err
+
+
+async def test_expired_authority_is_named_until_it_is_replaced(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = certificates / "node-2"
+    change_authority_end(certificates, datetime.now(UTC) - timedelta(minutes=1))
+    shutil.copy(certificates / "ca.crt", directory)
+    with pytest.raises(FileUnusable, match=r"authority expired .* `quiesce certs rotate"):
+        issue_certificate(certificates, "node-2", directory, days=365)
+    monkeypatch.setenv("QUIESCE_CERTIFICATES", str(directory))
+    assert diagnose_own_certificate().startswith("the certificate authority expired")
+    server = RpcServer("127.0.0.1:0")
+    address = f"127.0.0.1:{await server.start([])}"
+    async with AsyncClient(address, ca=directory / "ca.crt", token="any") as client:  # noqa: S106
+        with pytest.raises(Unavailable, match=r"the certificate authority in .* has expired"):
+            await client.admin.status(address)
+    await server.stop(0)
+
+    # The old authority stays in the file during a rotation, but no longer counts.
+    add_authority(certificates)
+    issue_certificate(certificates, "node-2", directory, days=365)
+    assert not read_daemon_expiry(directory).authority_ends_first

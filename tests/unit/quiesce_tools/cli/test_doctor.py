@@ -15,23 +15,12 @@ from pathlib import Path
 import click
 import pytest
 
-from quiesce import __version__
-from quiesce.errors import InvalidConfiguration, NoAnswer, NotAllowed, NotAuthenticated
-from quiesce.text import DAY_MS
-from quiesce.v1.database_pb2 import Database, IndexBuild
-from quiesce.v1.node_pb2 import (
-    SERVING_STATE_CATCHING_UP,
-    SERVING_STATE_SERVING,
-    ClusterLevel,
-    DiskSpace,
-    Member,
-    NodeStatus,
-)
-from quiesce.v1.policy_pb2 import Policy, PolicyDrill, PolicySpec
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
+from quiesce.errors import InvalidConfiguration
+from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Problem, Severity, cluster, host, run_checks
-from quiesce_tools.cli.doctor.cluster import CLUSTER_CHECKS, ClockOffset, ClusterView
+from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Problem, host, run_checks
+from quiesce_tools.cli.doctor.cluster import diagnose_cluster
 from quiesce_tools.cli.doctor.command import format_findings
 from quiesce_tools.cli.doctor.host import (
     HOST_CHECKS,
@@ -43,123 +32,30 @@ from quiesce_tools.cli.doctor.host import (
 from quiesce_tools.cli.main import cli
 from quiesce_tools.cli.options import DaemonCommand
 
-NOW_MS = 1_800_000_000_000
-NO_RESPONSE = NoAnswer(addresses="10.0.0.2:7101", seconds=5, detail="timed out")
-GIBIBYTE = 1 << 30
-
-
-def make_status(node: int, **changed: object) -> NodeStatus:
-    """Return the state of a healthy node. Node 1 is the leader of three."""
-    members = [Member(node_id=other, internal_port=17101, active=True) for other in (1, 2, 3)]
-    healthy: dict[str, object] = {
-        "node_id": node, "leader_id": 1, "serving": SERVING_STATE_SERVING, "version": __version__, "members": members,
-        "disk": DiskSpace(free_bytes=90 * GIBIBYTE, reserve_bytes=GIBIBYTE), "supported_level": 3,
-        "cluster_level": ClusterLevel(level=3), "certificate_expires_ms": NOW_MS + 300 * DAY_MS,
-    }  # fmt: skip
-    return NodeStatus(**{**healthy, **changed})  # type: ignore[arg-type]
-
-
-def make_view(*third: NodeStatus | NoAnswer, **changed: object) -> ClusterView:
-    """Return a healthy cluster, with another state of node 3."""
-    nodes = [make_status(1), make_status(2), *(third or (make_status(3),))]
-    members = [(Member(node_id=node, address=f"10.0.0.{node}:7101"), one) for node, one in enumerate(nodes, 1)]
-    healthy = ClusterView(
-        now_ms=NOW_MS,
-        nodes=members,
-        clocks={node: ClockOffset(0, 1) for node in (1, 2, 3)},
-        coordinator="10.0.0.1:7100",
-        policies=[make_policy()],
-    )
-    return replace(healthy, **changed)  # type: ignore[arg-type]
-
-
-def make_policy(**changed: object) -> Policy:
-    healthy: dict[str, object] = {
-        "spec": PolicySpec(name="nightly"), "next_ms": NOW_MS + 1, "last_success_ms": NOW_MS - DAY_MS,
-        "last_verified_ms": NOW_MS - 7 * DAY_MS,
-    }  # fmt: skip
-    return Policy(**{**healthy, **changed})  # type: ignore[arg-type]
-
 
 def filter_problems(findings: Iterator[Diagnosis]) -> list[Diagnosis]:
-    return [one for one in findings if one.severity is not Severity.OK]
-
-
-def test_healthy_cluster_passes_every_check() -> None:
-    found = list(run_checks(CLUSTER_CHECKS, make_view()))
-    assert [(one.check, one.severity, one.remedy) for one in found] == [
-        (c.name, Severity.OK, "") for c in CLUSTER_CHECKS
-    ]
-
-
-FULL = DiskSpace(free_bytes=1, reserve_bytes=GIBIBYTE, full=True)
-OTHERS = [Member(node_id=3, internal_port=17101, active=False)]
-DUPLICATE = IndexBuild(failure="DUPLICATE_KEY", fields={"rid": "#6:0", "other": "#6:1", "key": '"a"'})
-WRONG_CLUSTERS: list[tuple[str, ClusterView, str, str]] = [
-    ("members", make_view(error=NO_RESPONSE, nodes=()), "error", "The cluster does not answer: timed out"),
-    ("members", make_view(error=NotAuthenticated(detail="expired"), nodes=()), "error",
-        "The cluster refuses you: expired"),
-    ("members", make_view(NO_RESPONSE), "error", "Node 3 at 10.0.0.3:7101 does not answer: timed out"),
-    ("members", make_view(make_status(3, serving=SERVING_STATE_CATCHING_UP)), "warning", "Node 3 does not serve"),
-    ("members", make_view(nodes=[(Member(node_id=1), make_status(1, leader_id=0))]), "error", "No node is the leader"),
-    (
-        "ports", make_view(nodes=[(Member(node_id=1), make_status(1, members=OTHERS)), (Member(node_id=3),
-            make_status(3))]),
-        "error", "Node 3 answers this machine, but not node 1",
-    ),
-    ("ports", make_view(nodes=[(Member(node_id=2), make_status(2, leader_id=0))]), "warning", "no leader answers"),
-    ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(-9_000, 1)}), "warning", "node 2 is 9 s behind"),
-    ("clocks", make_view(clocks={1: ClockOffset(2, 1), 2: ClockOffset(400_000, 1)}), "error", "refuse its calls"),
-    ("versions", make_view(make_status(3, version="0.0.9")), "warning", "0.0.9 on node 3"),
-    ("versions", make_view(nodes=[(Member(node_id=1), make_status(1, version="0.0.9"))]), "warning",
-        "the nodes have 0.0.9"),
-    ("versions", make_view(make_status(3, cluster_level=ClusterLevel(level=3, held=True), applied_index=9)),
-        "warning", "held"),
-    ("disks", make_view(make_status(3, disk=FULL)), "error", "accepts no writes"),
-    ("certificates", make_view(make_status(3, certificate_expires_ms=NOW_MS + DAY_MS)), "warning", "node 3 expires"),
-    ("indexes", make_view(databases=[Database(name="d", rebuilds={"U.name": DUPLICATE})]), "error", "#6:0 and #6:1"),
-    ("indexes", make_view(databases=NO_RESPONSE), "warning", "not checked"),
-    ("coordinator", make_view(policies=NO_RESPONSE), "error", "No coordinator answers at 10.0.0.1:7100"),
-    ("coordinator", make_view(policies=NotAllowed(user="web", right="monitor")), "warning", "may not see"),
-    ("backups", make_view(policies=[]), "error", "No backup is scheduled"),
-    ("backups", make_view(policies=[make_policy(paused=True)]), "warning", "paused"),
-    ("backups", make_view(policies=[make_policy(failures=2, last_error="disk full")]), "error", "disk full"),
-    ("backups", make_view(policies=[make_policy(next_ms=NOW_MS - DAY_MS)]), "error", "is due since"),
-    ("backups", make_view(policies=[make_policy(last_success_ms=0)]), "warning", "no snapshot yet"),
-    ("backups", make_view(policies=[make_policy(last_verified_ms=0)]), "warning", "nightly: never"),
-    ("backups", make_view(policies=[make_policy(last_verified_ms=NOW_MS - 60 * DAY_MS)]), "warning", "60 d ago"),
-    ("backups", make_view(policies=[make_policy(drill=PolicyDrill(failures=1, last_error="damaged"))]), "error",
-        "damaged"),
-    ("repositories", make_view(repositories=NO_RESPONSE), "warning", "not known"),
-    ("repositories", make_view(repositories=[RepositoryStatus(error_reason="REPOSITORY_CHANGED")]), "error",
-        "cannot be"),
-    ("kit", make_view(repositories=[RepositoryStatus(name="tape", actual={"encrypted": True}, kits={})]), "warning",
-        "tape is in no recovery kit"),
-]  # fmt: skip
-
-
-@pytest.mark.parametrize(("check", "wrong", "severity", "text"), WRONG_CLUSTERS, ids=lambda one: str(one)[:40])
-def test_cluster_check_finds_its_problem(check: str, wrong: ClusterView, severity: str, text: str) -> None:
-    found = [one for one in filter_problems(run_checks(CLUSTER_CHECKS, wrong)) if one.check == check]
-    assert [one.severity for one in found] == [severity]
-    assert text in found[0].text
-    assert found[0].remedy
+    return [finding for finding in findings if finding.severity is not Severity.OK]
 
 
 def test_every_check_has_a_case_in_which_it_fails() -> None:
-    assert {check for check, *_ in WRONG_CLUSTERS} == {check.name for check in CLUSTER_CHECKS}
     assert set(WRONG_HOSTS) == {check.name for check in HOST_CHECKS}
 
 
-def test_log_time_is_compared_with_the_clocks() -> None:
-    [problem] = cluster.check_clocks(make_view(make_status(3, log_time_ms=NOW_MS + 400 * DAY_MS)))
-    assert "Log time is 400 d ahead" in repr(problem)
-    assert not list(cluster.check_clocks(make_view(make_status(3, log_time_ms=NOW_MS - DAY_MS))))
+def make_report(kind: str) -> HealthReport:
+    return HealthReport(conditions=[Condition(kind, "x", Severity.ERROR, "Wrong.", "Repair it.").to_message()])
 
 
-def test_slow_response_is_not_reported_as_clock_skew() -> None:
-    late = make_view(clocks={1: ClockOffset(0, 1), 2: ClockOffset(3_000, 2_500), 3: ClockOffset(0, 1)})
-    assert list(cluster.check_clocks(late)) == []
+@pytest.mark.parametrize("kind", [*ConditionKind, "of-a-newer-coordinator"])
+def test_condition_is_shown_and_its_topic_is_not_ok(kind: str) -> None:
+    findings = list(diagnose_cluster(make_report(kind)))
+    [problem] = filter_problems(iter(findings))
+    assert (problem.kind, problem.subject, problem.remedy) == (kind, "x", "Repair it.")
+    assert [finding for finding in findings if finding.check == problem.check] == [problem]
+
+
+@pytest.mark.parametrize("kind", [*sorted(BLINDING_KINDS), ConditionKind.NO_COORDINATOR])
+def test_nothing_is_ok_while_the_state_is_unknown(kind: str) -> None:
+    assert len(list(diagnose_cluster(make_report(kind)))) == 1
 
 
 @pytest.fixture

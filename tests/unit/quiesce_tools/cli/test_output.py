@@ -16,6 +16,7 @@ import click
 import pytest
 import structlog
 import yaml
+from rich.console import Console
 
 import quiesce
 from coordinator.backup.model import CallLatency, ClientImpact, ClientLatency
@@ -24,6 +25,7 @@ from quiesce_core.daemon.process import configure_logs
 from quiesce_tools.cli.formatting import build_impact_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.progress_bar import BarProgress
 from quiesce_tools.json_forms import impact_to_json
 from tests.paths import ROOT
 from tests.unit.quiesce_tools.cli.test_widths import Terminal
@@ -220,6 +222,33 @@ def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() 
             os.close(side)
 
 
+def test_terminal_gets_whole_words_and_whole_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "34")
+    text = "The import has created all 12 indexes. See `quiesce databases show a`, or: quiesce jobs show latest"
+    command = "scp -r shop/10.0.0.1 10.0.0.1:/etc/quiesce"
+    terminal, pipe = Terminal(), io.StringIO()
+    for stream in (terminal, pipe):
+        Output(out=stream).print_result({}, f"{text}\n{command}")
+    assert pipe.getvalue().splitlines() == [text, command]
+    assert terminal.getvalue().splitlines() == [
+        "The import has created all 12",
+        "  indexes. See",
+        "  `quiesce databases show a`, or:",
+        "  quiesce jobs show latest",
+        command,
+    ]
+
+
+def test_bar_leaves_out_a_value_that_does_not_fit() -> None:
+    terminal = io.StringIO()
+    with BarProgress("Snapshot", 9, "pages", Console(file=terminal, width=80)) as bar:
+        bar.update(9, reused=1, records=79_506, uploaded="12,345.6 MiB of all")
+    [line] = terminal.getvalue().splitlines()
+    assert "reused 1" in line
+    assert "upl" not in line
+    assert "…" not in line
+
+
 def test_usage_error_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["jobs", "show", "x", "y\x9b2J"]) == 2
     assert "y\\u009b2J" in capsys.readouterr().err
@@ -282,8 +311,8 @@ def test_impact_json_is_equal_in_manifest_and_job() -> None:
 
 def test_impact_is_formatted_as_properties() -> None:
     assert build_impact_properties(IMPACT.to_json()) == {
-        "Reads": "p50 1.1 ms, p99 5 ms (before: p50 1 ms, p99 4.5 ms)",
-        "Writes": "p50 9 ms, p99 61.2 ms",
+        "Reads": "p50 1.1 ms, p99 5 ms in 3,000 calls (before: p50 1 ms, p99 4.5 ms in 900 calls)",
+        "Writes": "p50 9 ms, p99 61.2 ms in 80 calls",
         "Budget": "p99 50 ms, exceeded for 3 s; read rate 1.0 MiB/s to 64.0 MiB/s",
     }
     nobody = ClientImpact(0, ClientLatency(10), ClientLatency(2))

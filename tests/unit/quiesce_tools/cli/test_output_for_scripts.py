@@ -75,6 +75,21 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     assert lines[3]["snapshot"].keys() == SNAPSHOT
 
 
+def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
+    progress = JobProgress(job=JOB)
+    progress.job.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
+    progress.job.reread_why, progress.snapshot.pages_total = "a wrong stamp", 2
+    monkeypatch.setattr(backup, "Backups", StubClient(create=[progress]))
+    monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
+    brief, wide = io.StringIO(), io.StringIO()
+    for stream, options in ((brief, []), (wide, ["-o", "wide"])):
+        arguments = ["backup", "--coordinator=a:1", *options]
+        main.cli.main(arguments, prog_name="quiesce", obj=Output(out=stream, err=stream), standalone_mode=False)
+    # A terminal has one more line, for the bar.
+    assert len(brief.getvalue().splitlines()) <= 9
+    assert wide.getvalue().count("propose") == 20
+
+
 def test_an_error_is_an_object_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["snapshots", "--repository", "/does/not/exist", "-o", "json"]) != 0
     shown = capsys.readouterr()

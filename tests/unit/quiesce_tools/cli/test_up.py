@@ -313,3 +313,11 @@ def test_children_die_with_their_parent_however_it_ends(tmp_path: Path) -> None:
         parent.kill()
     pid = int(log.read_text())
     assert wait_for(lambda: has_exited(pid))
+
+
+@pytest.mark.parametrize("host", ["::1", "[::1]"])
+def test_ipv6_host_needs_no_brackets(tmp_path: Path, host: str) -> None:
+    layout = build_layout(tmp_path, host=host, first_port=7100, nodes=1, repository="")
+    assert layout.addresses == ["[::1]:7101", "[::1]:7100"]
+    with pytest.raises(InvalidConfiguration, match="--host"):
+        build_layout(tmp_path, host=f"{host},b", first_port=7100, nodes=1, repository="")

@@ -2,43 +2,76 @@
 
 from __future__ import annotations
 
+import shlex
 from types import SimpleNamespace
+from typing import Any
 from zoneinfo import ZoneInfo
 
-import pytest
-
-from quiesce.errors import UnknownRepository
-from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import Job, JobState
+from quiesce.errors import InvalidRequest, QuiesceError, RepositoryStalled
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
+from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.web.backups import BackupReader
 
+OFFSITE = "s3://backups/shop?endpoint=https://other&profile=offsite"
+REPOSITORIES = [
+    RepositoryStatus(name="offsite", address_with_profile=OFFSITE),
+    RepositoryStatus(name="default", address_with_profile="/backups"),
+]
 
-async def test_a_manual_backup_to_another_repository_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_ms = clock_ms()
-    jobs = [
-        Job(id=name, snapshot_id=name, repository=f"/{name}", state=JobState.JOB_STATE_SUCCEEDED, started_ms=now_ms)
-        for name in ("offsite", "removed")
-    ]
 
-    async def list_jobs(limit: int) -> list[Job]:
-        return jobs[:limit]
+def make_snapshot(index: int, cluster_id: str = "old") -> SnapshotSummary:
+    position = CheckpointPosition(index=index, time_ms=index)
+    return SnapshotSummary(id=f"s{index}", cluster_id=cluster_id, complete=True, log_position=position)
 
-    async def list_policies() -> list[object]:
+
+async def read_overview(
+    repositories: list[RepositoryStatus] | QuiesceError,
+    snapshots: dict[str, list[SnapshotSummary]],
+    lineage: Lineage | None = None,
+) -> dict[str, Any]:
+    """Return the overview for a coordinator that has these repositories, and no policies and jobs."""
+
+    async def list_nothing(**_: object) -> list[object]:
         return []
 
+    async def list_repositories(**_: object) -> list[RepositoryStatus]:
+        if isinstance(repositories, QuiesceError):
+            raise repositories
+        return [*repositories]
+
     async def list_snapshots(repository: str) -> list[SnapshotSummary]:
-        if repository == "/removed":
-            raise UnknownRepository(repository=repository, known="default, offsite")
-        found = SnapshotSummary(id="offsite", complete=True, log_position=CheckpointPosition(time_ms=now_ms))
-        return [found] if repository == "/offsite" else []
+        return snapshots[repository]
 
     reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
-    monkeypatch.setattr(reader, "_backups", SimpleNamespace(list=list_jobs))
-    monkeypatch.setattr(reader, "_policies", SimpleNamespace(list=list_policies))
-    monkeypatch.setattr(reader, "_snapshots", SimpleNamespace(list=list_snapshots))
-    found = await reader.read_overview(None, ZoneInfo("UTC"))
-    assert found["answer"].parts[0] == "Yes, to "
-    assert [(one["id"], one["repository"]) for one in found["snapshots"]] == [("offsite", "/offsite")]
-    assert "removed" not in str(found["answer"].notes)
+    vars(reader).update(
+        _backups=SimpleNamespace(list=list_nothing),
+        _policies=SimpleNamespace(list=list_nothing),
+        _snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
+    )
+    return await reader.read_overview(lineage, ZoneInfo("UTC"))
+
+
+async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:
+    snapshots = {"default": [make_snapshot(5), make_snapshot(9), make_snapshot(4, "other")], "offsite": []}
+    overview = await read_overview(REPOSITORIES, snapshots, Lineage("old", "shop").derive_successor("new", 5))
+    assert overview["answer"].parts == ("Yes, to ", 5, ".")
+    assert [snapshot["id"] for snapshot in overview["snapshots"]] == ["s5"]
+
+
+async def test_restore_command_names_the_intact_copy_and_is_quoted() -> None:
+    snapshots = {"default": [SnapshotSummary(id="s5", damage="it is missing")], "offsite": [make_snapshot(5)]}
+    command = (await read_overview(REPOSITORIES, snapshots))["restore_commands"]["s5"]
+    assert command == f"quiesce restore s5 --repository {shlex.quote(OFFSITE)} --data restored"
+
+
+async def test_repository_that_hangs_is_not_asked_again() -> None:
+    stalled = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason())
+    overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]})
+    assert (overview["answer"].parts, overview["answer"].notes) == (("Yes, to ", 5, "."), ())
+    assert "Repository default" in overview["answer"].detail
+
+
+async def test_no_command_is_offered_without_the_address() -> None:
+    overview = await read_overview(InvalidRequest(detail="no such method"), {"default": [make_snapshot(5)]})
+    assert (overview["newest"], overview["restore_commands"]) == ("s5", {"s5": ""})

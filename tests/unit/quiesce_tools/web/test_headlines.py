@@ -13,14 +13,12 @@ from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import (
     CheckpointPosition,
-    DiskSpace,
     Member,
     NodeRole,
     NodeStatus,
     ReplicaLease,
     ServingState,
 )
-from quiesce.v1.policy_pb2 import Policy, PolicySpec
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
@@ -36,7 +34,6 @@ from quiesce_tools.web.headlines import (
 
 NOW = int(datetime(2026, 12, 24, 3, tzinfo=UTC).timestamp() * 1000)
 HOUR = 3_600_000
-NIGHTLY = Policy(spec=PolicySpec(name="nightly"), next_ms=NOW + HOUR)
 
 
 def make_snapshot(at_ms: int, **values: object) -> SnapshotSummary:
@@ -45,50 +42,28 @@ def make_snapshot(at_ms: int, **values: object) -> SnapshotSummary:
     )
 
 
-def make_failed_policy(**values: object) -> Policy:
-    policy = Policy(failures=3, last_error="the disk is full", **values)
-    policy.spec.name = "nightly"
-    return policy
-
-
 @pytest.mark.parametrize(
-    ("policies", "snapshots", "level", "parts"),
+    ("snapshots", "level", "parts"),
     [
-        ([NIGHTLY], [], Urgency.BAD, ("No. There is no snapshot.",)),
-        ([NIGHTLY], [make_snapshot(NOW, damage="its manifest is torn")], Urgency.BAD, ("No. There is no snapshot.",)),
-        ([NIGHTLY], [make_snapshot(NOW - HOUR, verified_ms=NOW)], Urgency.GOOD, ("Yes, to ", NOW - HOUR, ".")),
-        ([NIGHTLY], [make_snapshot(NOW - HOUR)], Urgency.WARN, ("Yes, to ", NOW - HOUR, ".")),
-        (
-            [NIGHTLY],
-            [make_snapshot(0, damage="lost"), make_snapshot(9, verified_ms=NOW)],
-            Urgency.WARN,
-            ("Yes, to ", 9, "."),
-        ),
-        ([], [make_snapshot(NOW - HOUR, verified_ms=NOW)], Urgency.WARN, ("Yes, to ", NOW - HOUR, ".")),
-        ([make_failed_policy()], [make_snapshot(1, verified_ms=NOW)], Urgency.WARN, ("Yes, to ", 1, ".")),
-        ([make_failed_policy(alarm=True)], [make_snapshot(1)], Urgency.BAD, ("Yes, to ", 1, ".")),
+        ([], Urgency.BAD, ("No. There is no snapshot.",)),
+        ([make_snapshot(NOW, damage="its manifest is torn")], Urgency.BAD, ("No. There is no snapshot.",)),
+        ([make_snapshot(NOW - HOUR, verified_ms=NOW)], Urgency.GOOD, ("Yes, to ", NOW - HOUR, ".")),
+        ([make_snapshot(0, damage="lost"), make_snapshot(9, verified_ms=NOW)], Urgency.WARN, ("Yes, to ", 9, ".")),
         # A newer snapshot of one database does not replace one of all.
-        (
-            [NIGHTLY],
-            [make_snapshot(5, verified_ms=6), make_snapshot(9, complete=False)],
-            Urgency.GOOD,
-            ("Yes, to ", 5, "."),
-        ),
-        ([NIGHTLY], [make_snapshot(9, complete=False, databases=["shop"])], Urgency.WARN, ("Only shop, to ", 9, ".")),
+        ([make_snapshot(5, verified_ms=6), make_snapshot(9, complete=False)], Urgency.GOOD, ("Yes, to ", 5, ".")),
+        ([make_snapshot(9, complete=False, databases=["shop"])], Urgency.WARN, ("Only shop, to ", 9, ".")),
     ],
 )
-def test_restore_headline(
-    policies: list[Policy], snapshots: list[SnapshotSummary], level: Urgency, parts: tuple[str | int, ...]
-) -> None:
-    answer = build_restore_headline(policies, snapshots, NOW)
+def test_restore_headline(snapshots: list[SnapshotSummary], level: Urgency, parts: tuple[str | int, ...]) -> None:
+    answer = build_restore_headline(snapshots)
     assert (answer.level, answer.parts) == (level, parts)
 
 
 def test_unreadable_repository_is_not_reported_as_empty() -> None:
     unread = {"default": RepositoryMissing(repository="/mnt/backups")}
-    answer = build_restore_headline([NIGHTLY], [], NOW, unread)
+    answer = build_restore_headline([], unread)
     assert (answer.level, answer.parts) == (Urgency.BAD, ("Unknown, because a repository cannot be read.",))
-    copied = build_restore_headline([NIGHTLY], [make_snapshot(NOW, verified_ms=NOW)], NOW, unread)
+    copied = build_restore_headline([make_snapshot(NOW, verified_ms=NOW)], unread)
     assert (copied.level, copied.parts) == (Urgency.WARN, ("Yes, to ", NOW, "."))
 
 
@@ -127,7 +102,7 @@ def test_calendar_day_states() -> None:
     lost = SnapshotSummary(id=f"s{days[1]}", damage="it has disappeared")
     assert build_calendar(jobs, {lost.id: lost}, (), UTC, NOW)[-2].state is DayState.FAILED
     # The repository cannot be read, so the snapshot may still be there.
-    assert build_calendar([make_job(NOW - 1)], {}, (), UTC, NOW, snapshots_complete=False)[-1].state is DayState.MADE
+    assert build_calendar([make_job(NOW - 1)], {}, (), UTC, NOW, snapshots_complete=False)[-1].state is DayState.UNKNOWN
 
 
 def test_days_without_a_backup_are_missed_also_for_frequent_policies() -> None:
@@ -161,26 +136,18 @@ def make_unreachable_node(number: int) -> tuple[Member, Unavailable]:
 
 def test_nodes_headline() -> None:
     whole = [make_node(1), make_node(2), make_node(3)]
-    assert build_nodes_headline(whole, NOW).parts == ("None. All 3 nodes serve clients.",)
+    assert build_nodes_headline(whole).parts == ("None. All 3 nodes serve clients.",)
     lease = ReplicaLease(node_id=2, owner="backup b", reason="snapshot s", expires_ms=NOW + 5)
     drained = build_nodes_headline(
-        [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, lease=lease), make_node(3)], NOW
+        [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, lease=lease), make_node(3)]
     )
     text = "Node 2 is drained: snapshot s"
     assert (drained.level, drained.parts) == (Urgency.NOTE, (text, ". It returns by ", NOW + 5, " at the latest."))
-    one_lost = build_nodes_headline([make_node(1), make_node(2), make_unreachable_node(3)], NOW)
-    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Node 3 does not answer.",))
-    majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)], NOW)
+    one_lost = build_nodes_headline([make_node(1), make_node(2), make_unreachable_node(3)])
+    assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Nodes that serve clients: 2 of 3.",))
+    majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)])
     assert majority_lost.level is Urgency.BAD
-    assert majority_lost.parts == ("The cluster accepts no writes: only 1 of 3 voters answer.",)
-    assert majority_lost.notes == (("Nodes 1, 3 do not answer.",),)
-    full = build_nodes_headline([make_node(1), make_node(2, disk=DiskSpace(full=True)), make_node(3)], NOW)
-    assert (full.level, len(full.notes)) == (Urgency.WARN, 1)
-    upgrade = build_nodes_headline(
-        [make_node(1, supported_level=2), make_node(2, supported_level=2), make_node(3)], NOW
-    )
-    assert (upgrade.level, upgrade.parts) == (Urgency.GOOD, ("None. All 3 nodes serve clients.",))
-    assert "Missing: 3." in str(upgrade.notes)
+    assert majority_lost.parts == ("1 of 3 voters answer, and none leads.",)
 
 
 def test_impact_headline() -> None:
@@ -190,7 +157,9 @@ def test_impact_headline() -> None:
     )
     found = build_impact_headline(make_job(NOW, clients=clients))
     assert (found.level, found.parts) == (Urgency.GOOD, ("Writes took 9 ms instead of 8 ms (p99).",))
+    assert found.notes == (("Measured: 9 writes and 0 reads.",),)
     clients.over_budget_ms, clients.budget_ms = 2_000, 5
     assert build_impact_headline(make_job(NOW, clients=clients)).level is Urgency.WARN
     broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error_message="the disk is full"))
-    assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed: the disk is full",))
+    assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
+    assert broken.detail == "the disk is full"

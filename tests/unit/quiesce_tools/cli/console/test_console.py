@@ -397,6 +397,8 @@ def test_result_table_columns() -> None:
     assert lines[3] == "|20  |#12:3|Person|Ada |36  |     |"
     assert lines[4] == "|21  |     |      |Bob |    |true |"
     assert format_result_table([ComputedRow({"a": 1})], 0, width=100).splitlines()[1] == "|#   |a   |"
+    wide_row = ComputedRow({f"field_{number}": "a value" for number in range(20)})
+    assert "|field_19|a value|" in format_result_table([wide_row], 0, width=80).splitlines()
 
 
 def test_cells_are_formatted() -> None:

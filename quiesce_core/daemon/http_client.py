@@ -1,4 +1,4 @@
-"""Sends JSON to the HTTP servers of others: a webhook, or a collector of traces."""
+"""Requests to the HTTP servers of others: a webhook, a receiver of heartbeats, or a collector of traces."""
 
 from __future__ import annotations
 
@@ -30,7 +30,16 @@ def post_json(url: str, body: bytes, *, timeout_s: float, headers: Mapping[str, 
         OSError: it was not accepted. The text contains neither the path of the address nor a header, which may be
             secret.
     """
-    all_headers = {"Content-Type": "application/json", "User-Agent": f"quiesce/{__version__}", **(headers or {})}
+    _send_request(url, body, {"Content-Type": "application/json", **(headers or {})}, timeout_s)
+
+
+def send_get(url: str, *, timeout_s: float) -> None:
+    """Send a GET request, and ignore the body of the answer. Otherwise as `post_json`."""
+    _send_request(url, None, {}, timeout_s)
+
+
+def _send_request(url: str, body: bytes | None, headers: Mapping[str, str], timeout_s: float) -> None:
+    all_headers = {"User-Agent": f"quiesce/{__version__}", **headers}
     try:
         request = urllib.request.Request(url, body, all_headers)  # noqa: S310 - the callers permit only http and https
         with urllib.request.build_opener(_NoRedirect).open(request, timeout=timeout_s):

@@ -1,0 +1,221 @@
+"""Keeps the conditions of a coordinator up to date, and offers them to clients. It runs whether or not it leads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from coordinator.health.conditions import Condition, ConditionKind, Severity
+from coordinator.health.coordinators import CoordinatorRegistry
+from coordinator.health.report import build_report
+from coordinator.health.rules import find_conditions
+from coordinator.health.state import (
+    OBSERVER,
+    HealthState,
+    RepositorySpace,
+    await_result_or_error,
+    compute_clock_skews,
+    fetch_node_state,
+)
+from coordinator.schedule.policies import BackupPolicy
+from coordinator.schedule.scheduler import PolicyStore
+from coordinator.state.leadership import Leadership
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
+from quiesce.text import clock_ms
+from quiesce.v1 import health_pb2
+from quiesce.v1.health_pb2_grpc import ConditionsServicer
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
+
+log = structlog.get_logger("health")
+
+CONDITIONS_SERVICE = health_pb2.DESCRIPTOR.services_by_name["Conditions"].full_name
+REFRESH_INTERVAL_S = 5.0
+# Requests to a bucket cost money, and the schemas of all databases may be large.
+FULL_REFRESH_INTERVAL_S = 30.0
+_READ_TIMEOUT_S = 6.0
+# After this time, a client gets the previous conditions.
+_ANSWER_TIMEOUT_S = 7.0
+# However many clients ask, the cluster is not read more often.
+_MIN_PAUSE_S = 0.2
+_NOT_READ_YET = Condition(
+    ConditionKind.STATE_UNKNOWN, "", Severity.ERROR, "The coordinator has just started.", "Try again."
+)
+
+
+class HealthMonitor(ConditionsServicer):
+    """Collects the state regularly, and implements `Conditions` of health.proto.
+
+    Args:
+        client: the cluster.
+        addresses: the configured addresses of the nodes.
+        address: the address of this coordinator.
+        leadership: says whether a coordinator leads.
+        registry: the coordinators.
+        policies: the policies of the cluster.
+        list_repositories: asks the repositories for their states.
+        read_spaces: returns the free space by the name of the repository.
+        load_missing_counts: returns the number of missing snapshots by the name of the repository.
+        expected_policies: the names of the policies that have a heartbeat.
+        get_diverged_nodes: returns the nodes that differed in their last verification.
+
+    Attributes:
+        state: the last facts.
+        conditions: what follows from them.
+        refreshed: set after the first refresh.
+        on_refreshed: called after each refresh.
+    """
+
+    def __init__(
+        self,
+        *,
+        client: AsyncClient,
+        addresses: Sequence[str],
+        address: str,
+        leadership: Leadership,
+        registry: CoordinatorRegistry,
+        policies: PolicyStore,
+        list_repositories: Callable[[], Awaitable[Sequence[RepositoryStatus]]],
+        read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
+        load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
+        expected_policies: Collection[str],
+        get_diverged_nodes: Callable[[], Collection[int]],
+    ) -> None:
+        async def load_policies() -> list[BackupPolicy]:
+            return [entry.value for entry in await policies.list_policies()]
+
+        self._client = client
+        self._addresses = addresses
+        self._leadership = leadership
+        self._registry = registry
+        self._get_diverged_nodes = get_diverged_nodes
+        # By the field of HealthState that they fill.
+        self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
+            "policies": load_policies,
+            "missing": load_missing_counts,
+            "spaces": read_spaces,
+        }
+        self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
+            "repositories": list_repositories,
+            "databases": client.list_databases,
+        }
+        # On the monotonic clock.
+        self._next_full_refresh_s = -math.inf
+        self._wake_event = asyncio.Event()
+        # Set at the end of the next refresh that begins.
+        self._next_refresh_ended = asyncio.Event()
+        self.state = HealthState(now_ms=clock_ms(), observer=address, expected_policies=expected_policies)
+        self.conditions: Sequence[Condition] = (_NOT_READ_YET,)
+        self.refreshed = asyncio.Event()
+        self.on_refreshed: list[Callable[[], None]] = []
+
+    async def run(self) -> None:
+        """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._registry.run())
+            group.create_task(self._refresh_regularly())
+
+    async def _refresh_regularly(self) -> None:
+        while True:
+            self._wake_event.clear()
+            refresh_ended, self._next_refresh_ended = self._next_refresh_ended, asyncio.Event()
+            self._set_state(await self._read_state())
+            refresh_ended.set()
+            await asyncio.sleep(_MIN_PAUSE_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._wake_event.wait(), REFRESH_INTERVAL_S - _MIN_PAUSE_S)
+
+    async def refresh(self) -> None:
+        """Read the whole state now, and wait for the result. Callers share a refresh."""
+        self._next_full_refresh_s = -math.inf
+        self._wake_event.set()
+        await self._next_refresh_ended.wait()
+
+    async def GetHealth(self, request: health_pb2.GetHealthRequest, context: Context) -> health_pb2.HealthReport:  # noqa: ARG002, N802
+        """Return the conditions."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.refresh() if request.refresh else self.refreshed.wait(), _ANSWER_TIMEOUT_S)
+        report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
+        # Without its last condition, the cluster would look healthy.
+        while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
+            del report.conditions[len(report.conditions) // 2 :]
+        return report
+
+    async def _read_state(self) -> HealthState:
+        """Return the new state. A fact that cannot be read keeps its last value."""
+        began_ms, readers = clock_ms(), self._readers
+        if time.monotonic() >= self._next_full_refresh_s:
+            self._next_full_refresh_s = time.monotonic() + FULL_REFRESH_INTERVAL_S
+            readers = readers | self._costly_readers
+        # All configured nodes may have been replaced since the start.
+        addresses = [*self._addresses, *(member.address for member, _ in self.state.nodes)]
+        node_state, results = await asyncio.gather(
+            fetch_node_state(self._client.admin, addresses, self._client.cluster_id),
+            asyncio.gather(
+                *(
+                    await_result_or_error(read(), ", ".join(self._addresses), _READ_TIMEOUT_S)
+                    for read in readers.values()
+                )
+            ),
+        )
+        facts = {name: fact for name, fact in zip(readers, results, strict=True) if not isinstance(fact, QuiesceError)}
+        read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
+        if read_error is not None:
+            self._next_full_refresh_s = -math.inf
+        if "repositories" in facts:
+            _keep_unread_kits(facts["repositories"], self.state.repositories)
+        self._registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
+        error = node_state.cluster_error
+        return replace(
+            self.state,
+            # The time before the reads: a backup that succeeds during a slow read must not look late.
+            now_ms=began_ms,
+            nodes=node_state.nodes if error is None else [(member, error) for member, _ in self.state.nodes],
+            cluster_error=error,
+            awaits_restore=node_state.awaits_restore,
+            clocks=node_state.clocks,
+            diverged_nodes=self._get_diverged_nodes(),
+            coordinators=self._registry.list_coordinators(),
+            leadership_error=self._find_leadership_error(),
+            read_error=read_error,
+            **facts,
+        )
+
+    def _find_leadership_error(self) -> QuiesceError | None:
+        leadership = self._leadership
+        if leadership.is_leader or (leadership.is_follower and leadership.error is None):
+            return None
+        return leadership.error or leadership.build_not_leading_error()
+
+    def _set_state(self, state: HealthState) -> None:
+        previous = {condition.key: condition for condition in self.conditions if condition is not _NOT_READ_YET}
+        conditions = []
+        for condition in find_conditions(state):
+            earlier = previous.pop(condition.key, None)
+            if earlier is None:
+                log.info("condition begins", kind=condition.kind, subject=condition.subject, summary=condition.summary)
+            conditions.append(replace(condition, since_ms=earlier.since_ms if earlier else state.now_ms))
+        for kind, subject in previous:
+            log.info("condition ends", kind=kind, subject=subject)
+        self.state, self.conditions = state, conditions
+        self.refreshed.set()
+        for callback in self.on_refreshed:
+            callback()
+
+
+def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:
+    """Give each repository that cannot be read its previous receipts. Otherwise an outdated kit would look current."""
+    readable_statuses = {status.name: status for status in previous_statuses if status.HasField("kits")}
+    for status in statuses:
+        if not status.HasField("kits") and (previous := readable_statuses.get(status.name)) is not None:
+            status.kits.CopyFrom(previous.kits)
+            status.actual.CopyFrom(previous.actual)

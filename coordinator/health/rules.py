@@ -1,0 +1,505 @@
+"""The rules that turn the state of a cluster into conditions. Pure: `find_conditions` is the entry."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from coordinator.health.conditions import Condition, Severity
+from coordinator.health.conditions import ConditionKind as Kind
+from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
+from coordinator.schedule.policies import BackupPolicy, RunKind
+from coordinator.schedule.timetable import Schedule
+from quiesce.errors import (
+    NotAllowed,
+    NotAuthenticated,
+    QuiesceError,
+    RepositoryMissing,
+    RepositoryStalled,
+    WrongCluster,
+    build_error_from_reason,
+)
+from quiesce.text import DAY_MS, format_age, format_amount, format_duration, format_size, format_time
+from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.repository.recovery_kit import format_write_command
+from quiesce_core.server.expiry import EXPIRY_WARNING_MS, CertificateExpiry
+
+_ERROR, _WARNING = Severity.ERROR, Severity.WARNING
+_HOUR_MS = 3_600_000
+# The webhook must know of a late backup within one interval of its policy, or within this time.
+_MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
+# Of that time, this part is left for the next refresh and for the delivery.
+_DELIVERY_MARGIN_MS = 120_000
+_MAX_COPY_DELAY_MS = 12 * _HOUR_MS
+_MAX_DRILL_DELAY_MS = DAY_MS
+# Without a schedule, monthly restore drills are recent enough.
+_MAX_DRILL_AGE_MS = 35 * DAY_MS
+# A node catches up for a moment after each start and each backup.
+_MAX_CATCH_UP_MS = 60_000
+_MAX_BACKUP_DRAIN_MS = 6 * _HOUR_MS
+# Clocks that NTP synchronizes differ by milliseconds.
+_CLOCK_SKEW_WARNING_MS = 1_000
+# Daemons refuse each other's tokens if their clocks differ by more.
+_CLOCK_SKEW_ERROR_MS = 300_000
+_MIN_FREE_FRACTION = 0.1
+
+
+def find_conditions(state: HealthState) -> list[Condition]:
+    """Return everything that needs an operator, errors first. An empty list means that the cluster is healthy."""
+    conditions = (condition for rule in _RULES for condition in rule(state))
+    return sorted(conditions, key=lambda condition: condition.severity is not _ERROR)
+
+
+def _get_error_detail(error: QuiesceError) -> str:
+    """Return the cause in an error. The whole message also has general advice."""
+    return (error.fields.get("detail") or error.message()).rstrip(".")
+
+
+# --- Nodes
+
+
+def _check_cluster(state: HealthState) -> Iterator[Condition]:
+    if isinstance(error := state.cluster_error, WrongCluster) and state.observer:
+        yield _build_wrong_cluster_condition(error)
+    elif error is not None:
+        observer = f"coordinator {state.observer}" if state.observer else "this machine"
+        if state.awaits_restore:
+            summary = "The nodes have no data, and wait for a restore."
+            remedy = "Restore a snapshot with `quiesce restore latest`: docs/guide/disaster.md"
+        elif not isinstance(error, NotAuthenticated):
+            summary = f"No node answers {observer}."
+            remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."
+        elif state.observer:
+            summary, remedy = f"The nodes refuse {observer}.", "Renew its certificate: docs/guide/security.md"
+        else:
+            summary, remedy = f"The nodes refuse {observer}.", "Log in with `quiesce login`."
+        yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, remedy, detail=_get_error_detail(error))
+    elif not state.has_leader:
+        yield Condition(
+            Kind.NO_LEADER, "", _ERROR, "No node is the leader, so the cluster accepts no writes.",
+            "Start a majority of the nodes, and open their internal ports. If they are lost: docs/guide/disaster.md",
+        )  # fmt: skip
+
+
+def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
+    return Condition(
+        Kind.WRONG_CLUSTER, "", _ERROR, "Another cluster answers at the addresses, so a coordinator makes no backups.",
+        "If the new cluster is intended, restart the coordinators. Otherwise correct their setting `cluster`, or "
+        "restore the old cluster: docs/guide/disaster.md",
+        detail=f"The nodes have the id {error.fields['actual']}; the coordinator expects {error.fields['expected']}",
+    )  # fmt: skip
+
+
+def _check_members(state: HealthState) -> Iterator[Condition]:
+    if state.cluster_error is not None:
+        return
+    diverged = {*state.diverged_nodes, *(node for status in state.statuses.values() for node in status.diverged_nodes)}
+    leaders = [status for node, status in state.statuses.items() if status.leader_id == node]
+    leader = max(leaders, key=lambda status: status.term, default=NodeStatus())
+    silent_members = {member.node_id: member for member in leader.members if not member.active}
+    for member, status in state.nodes:
+        node = member.node_id
+        if isinstance(status, QuiesceError):
+            yield Condition(
+                Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} at {member.address} does not answer.",
+                "Start it, or open its port. If its machine is lost, replace it: docs/guide/membership.md",
+                detail=_get_error_detail(status),
+            )  # fmt: skip
+        elif node in silent_members and node != leader.node_id:
+            yield Condition(
+                Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} runs, but does not answer node {leader.node_id}.",
+                f"Open port {silent_members[node].internal_port} of node {node} for the other nodes.",
+            )  # fmt: skip
+        elif node not in diverged and state.has_leader:
+            yield from _check_serving(status)
+        if node in diverged:
+            yield Condition(
+                Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
+                "Replace it: docs/guide/verification.md",
+            )  # fmt: skip
+
+
+def _check_serving(status: NodeStatus) -> Iterator[Condition]:
+    if status.serving == SERVING_STATE_SERVING:
+        return
+    node, lease = status.node_id, status.lease
+    if lease.node_id == node and not lease.keep_serving:
+        # Below level 3, the lease of a backup looks like the lease of an operator.
+        may_be_backup = lease.soft or not status.allows_soft_drain
+        if not may_be_backup or status.log_time_ms - lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
+            yield Condition(
+                Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} is drained.",
+                "If its owner no longer needs it, return it to service.", f"quiesce nodes undrain {node}",
+                f"{lease.owner}: {lease.reason}",
+            )  # fmt: skip
+    elif not status.history or status.clock_ms - status.history[-1].at_ms > _MAX_CATCH_UP_MS:
+        yield Condition(
+            Kind.NODE_NOT_SERVING, str(node), _WARNING, f"Node {node} does not serve clients.",
+            "Read the log of the node.", detail=status.history[-1].reason if status.history else "",
+        )  # fmt: skip
+
+
+def _check_clocks(state: HealthState) -> Iterator[Condition]:
+    node_skews = compute_clock_skews(state.clocks)
+    observer = f"coordinator {state.observer}" if state.observer else "this machine"
+    skews = [(state.observer, observer, node_skews.pop(OBSERVER))]
+    skews += [(str(node), f"node {node}", skew) for node, skew in node_skews.items()]
+    skews += [
+        (other.address, f"coordinator {other.address}", ClockOffset(other.clock_ahead_ms, other.clock_error_ms))
+        for other in state.coordinators
+        if other.answers and other.address != state.observer
+    ]
+    for subject, name, (ahead_ms, error_ms) in skews:
+        min_skew_ms = abs(ahead_ms) - error_ms
+        if min_skew_ms > _CLOCK_SKEW_WARNING_MS:
+            skew = f"{format_duration(abs(ahead_ms) / 1000)} {'ahead' if ahead_ms > 0 else 'behind'}"
+            yield Condition(
+                Kind.CLOCK_SKEW, subject, _ERROR if min_skew_ms > _CLOCK_SKEW_ERROR_MS else _WARNING,
+                f"The clock of {name} is {skew}.",
+                "Synchronize the clocks of all machines with NTP, for example with chrony.",
+            )  # fmt: skip
+
+
+def _check_versions(state: HealthState) -> Iterator[Condition]:
+    versions = {status.version for status in state.statuses.values()}
+    versions |= {coordinator.version for coordinator in state.coordinators if coordinator.answers}
+    level, _ = get_cluster_levels(state.nodes)
+    if len(versions) > 1:
+        yield Condition(
+            Kind.UPGRADE_UNFINISHED, "", _WARNING, f"The daemons have the versions {' and '.join(sorted(versions))}.",
+            "Finish the upgrade: docs/guide/upgrades.md",
+            detail=", ".join(f"node {node}: {status.version}" for node, status in state.statuses.items()),
+        )  # fmt: skip
+    elif level.held:
+        yield Condition(
+            Kind.UPGRADE_UNFINISHED, "", _WARNING, f"The cluster is held at level {level.level}.",
+            "After the upgrade, let the level rise.", "quiesce nodes level --rise",
+        )  # fmt: skip
+
+
+def _check_disks(state: HealthState) -> Iterator[Condition]:
+    for node, status in state.statuses.items():
+        disk = status.disk
+        if disk.full or disk.free_bytes < 2 * disk.reserve_bytes:
+            problem = "full, so the node accepts no writes" if disk.full else "nearly full"
+            dropped = f", about {format_size(disk.dropped_bytes)} of dropped data to free" if disk.dropped_bytes else ""
+            yield Condition(
+                Kind.DISK_LOW, str(node), _ERROR if disk.full else _WARNING, f"The disk of node {node} is {problem}.",
+                "Free some space: remove other files, drop a database, or use a larger disk. See docs/guide/disks.md.",
+                detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved{dropped}",
+            )  # fmt: skip
+        if disk.holders:
+            held_size = format_size(max(holder.bytes for holder in disk.holders))
+            names = [_describe_space_holder(holder) for holder in disk.holders]
+            yield Condition(
+                Kind.SPACE_HELD, str(node), _WARNING,
+                f"About {held_size} on node {node} are held by {names[0]}{' and others' if names[1:] else ''}.",
+                "Wait for their end, or end them. Their clients and backups then move to another node, or fail.",
+                f"quiesce nodes release-space {node}",
+                detail="; ".join(names) if names[1:] else "",
+            )  # fmt: skip
+
+
+def _describe_space_holder(holder: SpaceHolder) -> str:
+    if holder.kind == SpaceHolder.KIND_VIEW:
+        return f"a view of client {holder.name} (open for {format_duration(holder.age_ms / 1000)})"
+    if holder.kind == SpaceHolder.KIND_BACKUP:
+        return f"the checkpoint of a backup (epoch {holder.name})"
+    return "the checkpoint of a state transfer"
+
+
+def _describe_expiry(expires_ms: int, now_ms: int) -> tuple[Severity, str]:
+    has_expired = expires_ms <= now_ms
+    return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
+
+
+def check_web_certificate(expiry: CertificateExpiry, now_ms: int) -> Iterator[Condition]:
+    """Yield the condition of the certificate of `quiesce web`. No coordinator knows that server, so it asks itself."""
+    if 0 < expiry.chain_expires_ms < now_ms + EXPIRY_WARNING_MS:
+        severity, text = _describe_expiry(expiry.chain_expires_ms, now_ms)
+        kind, link = Kind.CERTIFICATE_EXPIRES, "certificate"
+        if expiry.authority_ends_first:
+            kind, link = Kind.AUTHORITY_EXPIRES, "certificate authority"
+        yield Condition(
+            kind, "web", severity, f"The {link} of the web server {text}.",
+            "Replace the files of its options --certificate and --key. Then restart the web server.",
+        )  # fmt: skip
+
+
+def _check_certificates(state: HealthState) -> Iterator[Condition]:
+    daemons: list[tuple[str, str, NodeStatus | CoordinatorStatus]] = [
+        *((str(node), "node", status) for node, status in state.statuses.items()),
+        *((status.address, "coordinator", status) for status in state.coordinators),
+    ]
+    warning_ms = state.now_ms + EXPIRY_WARNING_MS
+    expiring_authorities = {}
+    for subject, role, status in daemons:
+        if 0 < status.authority_expires_ms < warning_ms:
+            expiring_authorities[f"{role} {subject}"] = status.authority_expires_ms
+        # A new certificate does not help if its authority ends first.
+        if 0 < status.certificate_expires_ms < min(warning_ms, status.authority_expires_ms or warning_ms):
+            severity, expiry = _describe_expiry(status.certificate_expires_ms, state.now_ms)
+            name = status.certificate_name or f"{role}-{subject}"
+            yield Condition(
+                Kind.CERTIFICATE_EXPIRES, subject, severity, f"The certificate of {role} {subject} {expiry}.",
+                f"Issue it again in the directory that contains certs/. Then copy the files in certs/{name} to the "
+                f"{role}. It needs no restart.",
+                shlex.join(["quiesce", "certs", "issue", name]),
+            )  # fmt: skip
+    if expiring_authorities:
+        severity, expiry = _describe_expiry(min(expiring_authorities.values()), state.now_ms)
+        yield Condition(
+            Kind.AUTHORITY_EXPIRES, "", severity, f"The certificate authority {expiry}.",
+            "Create a new authority in the directory that contains certs/. Copy ca.crt to all daemons and clients. "
+            "Then issue all certificates again, and copy them: docs/guide/security.md",
+            "quiesce certs rotate", f"It has issued the certificates of {', '.join(expiring_authorities)}",
+        )  # fmt: skip
+
+
+def _check_indexes(state: HealthState) -> Iterator[Condition]:
+    for database in state.databases:
+        for name, rebuild in sorted(database.rebuilds.items()):
+            if rebuild.failure:
+                # Without the key: it is data, and those who see conditions may have no right to read it.
+                records = f"{rebuild.fields.get('rid')} and {rebuild.fields.get('other')}"
+                yield Condition(
+                    Kind.DUPLICATE_KEY, f"{database.name}/{name}", _ERROR,
+                    f"In database {database.name}, records {records} have the same key in the unique index {name}.",
+                    "Change or delete one of the two records. The rebuild of the index then continues by itself.",
+                    detail="Snapshots restore only without this index",
+                )  # fmt: skip
+
+
+# --- Coordinators
+
+
+def _check_coordinators(state: HealthState) -> Iterator[Condition]:
+    # Without a leader of the cluster, a coordinator can neither lead nor read. That cause has its own condition.
+    if state.leadership_error is not None and (state.has_leader or not state.observer):
+        yield Condition(
+            Kind.NO_COORDINATOR, "", _ERROR, "No coordinator runs the backups.",
+            "Read the log of the coordinator. It must be able to write to the cluster." if state.observer
+            else "Start a coordinator (docs/guide/coordinator.md), or give its address with --coordinator.",
+            detail=_get_error_detail(state.leadership_error),
+        )  # fmt: skip
+    cluster_ids = {status.cluster_id for status in state.statuses.values()}
+    if (
+        not state.observer
+        and isinstance(error := state.read_error, WrongCluster)
+        and error.fields["actual"] in cluster_ids
+    ):
+        # The nodes refuse the coordinator when it checks the token of a user.
+        yield _build_wrong_cluster_condition(error)
+    elif state.read_error is not None and state.has_leader:
+        if state.observer:
+            remedy = "Try again. If this remains, read the logs of the coordinators and the nodes."
+        elif isinstance(state.read_error, NotAllowed | NotAuthenticated):
+            remedy = "Log in as a user with the role `monitor`."
+        else:
+            remedy = "Give the address of a coordinator of this cluster with --coordinator. It needs version 0.3.0."
+        summary = "The state of the backups is not known."
+        yield Condition(Kind.STATE_UNKNOWN, "", _ERROR, summary, remedy, detail=state.read_error.message().rstrip("."))
+    for coordinator in state.coordinators:
+        if not coordinator.answers:
+            yield Condition(
+                Kind.COORDINATOR_DOWN, coordinator.address, _WARNING,
+                f"Coordinator {coordinator.address} is down, so no coordinator can take over.",
+                "Start it, or start another one. If it runs, read its log.",
+            )  # fmt: skip
+
+
+# --- Backups
+
+
+def _check_policies(state: HealthState) -> Iterator[Condition]:
+    if state.policies is None:
+        return
+    if not state.policies:
+        yield Condition(
+            Kind.NO_POLICY, "", _ERROR, "No backup is scheduled.", "Create a policy.",
+            'quiesce policies create nightly --cron "30 2 * * *" --drill-cron "0 4 * * 0"',
+        )  # fmt: skip
+    for name in sorted({*state.expected_policies} - {policy.spec.name for policy in state.policies}):
+        yield Condition(
+            Kind.POLICY_MISSING, name, _ERROR, f"Policy {name} has a heartbeat, but does not exist.",
+            f"Create it. Or correct `heartbeats.{name}` in the configuration, and restart the coordinators.",
+            f'quiesce policies create {name} --cron "30 2 * * *"',
+        )  # fmt: skip
+    for policy in state.policies:
+        yield from _check_backups(policy, state.now_ms)
+        yield from _check_copies(policy, state.now_ms)
+        yield from _check_drills(policy, state.now_ms)
+
+
+def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
+    """Return when a snapshot of `since_ms` becomes too old: some time after the next backup is due."""
+    due_ms = schedule.find_next_ms(since_ms)
+    max_delay_ms = min(schedule.find_next_ms(due_ms) - due_ms, _MAX_BACKUP_DELAY_MS)
+    return due_ms + max_delay_ms - min(max_delay_ms // 2, _DELIVERY_MARGIN_MS)
+
+
+def _format_run_command(policy: BackupPolicy) -> str:
+    resume = f"quiesce policies resume {policy.spec.name} && " if policy.paused else ""
+    return f"{resume}quiesce policies run {policy.spec.name} --wait"
+
+
+def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
+    name, backups, schedule = policy.spec.name, policy.backups, policy.get_schedule(RunKind.BACKUP)
+    failures = backups.table.failures
+    # Only a snapshot ends this condition, not a pause or a new schedule. A restored policy has neither of these times.
+    since_ms = backups.last_success_ms or backups.since_ms
+    if since_ms and now_ms > compute_backup_deadline_ms(schedule, since_ms):
+        if backups.last_success_ms:
+            summary = f"The newest snapshot of policy {name} is too old: it was made {format_age(now_ms - since_ms)}."
+        else:
+            summary = f"The first snapshot of policy {name} is overdue."
+        remedy = "Make a backup. If it fails, its error says what to do."
+        if backups.table.running:
+            remedy = "A backup has started, or waits for another one: see `quiesce jobs`. Wait for it, or cancel it."
+        yield Condition(
+            Kind.SNAPSHOT_TOO_OLD, name, _ERROR, summary, remedy, _format_run_command(policy),
+            f"A backup was due at {format_time(schedule.find_next_ms(since_ms))}",
+        )  # fmt: skip
+    elif not backups.last_success_ms and not policy.paused and not failures:
+        summary = f"Policy {name} has made no snapshot yet."
+        yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, "Try it now.", _format_run_command(policy))
+    if failures:
+        yield Condition(
+            Kind.BACKUP_FAILED, name, _ERROR if failures > schedule.retry.attempts else _WARNING,
+            f"The last backup of policy {name} failed.", "Correct the cause, and make a backup.",
+            _format_run_command(policy), backups.last_error,
+        )  # fmt: skip
+    if policy.paused:
+        yield Condition(
+            Kind.POLICY_PAUSED, name, _WARNING, f"Policy {name} is paused.", "Resume it, or delete it.",
+            f"quiesce policies resume {name}",
+        )  # fmt: skip
+
+
+def _check_copies(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
+    name, schedule = policy.spec.name, policy.get_schedule(RunKind.BACKUP)
+    for repository in policy.spec.repository_names[1:]:
+        copies, target = policy.get_copy_state(repository), repository or DEFAULT_REPOSITORY
+        # Later backups must not move the time since which the repository is behind.
+        next_due_ms = schedule.find_next_ms(copies.last_success_ms or policy.backups.since_ms)
+        behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
+        is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
+        if copies.failures or is_late:
+            yield Condition(
+                Kind.COPY_BEHIND, f"{name}/{target}",
+                _ERROR if copies.failures > schedule.retry.attempts else _WARNING,
+                f"The newest snapshot of policy {name} is not copied to repository {target}.",
+                "Correct the cause. The copy is tried again by itself, and after each backup.",
+                _format_run_command(policy), copies.last_error,
+            )  # fmt: skip
+
+
+def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
+    name, drills = policy.spec.name, policy.drills
+    command = f"quiesce drills run --policy {name}"
+    verified_ms = drills.last_success_ms if drills else 0
+    if drills is not None and drills.table.failures:
+        repository = policy.spec.repository_names[0] or DEFAULT_REPOSITORY
+        full_backup = ["quiesce", "backup", "--full", "--repository", repository]
+        yield Condition(
+            Kind.DRILL_FAILED, name, _ERROR, f"The last test restore of policy {name} failed.",
+            f"Correct the cause. If the snapshot is damaged, run `{shlex.join(full_backup)}`, and then "
+            f"`{_format_run_command(policy)}`. Test again.",
+            command, drills.last_error,
+        )  # fmt: skip
+        return
+    if policy.spec.drill is not None:
+        is_overdue, remedy = policy.compute_overdue_ms(RunKind.DRILL, now_ms) > _MAX_DRILL_DELAY_MS, "Run one now."
+    else:
+        is_overdue = verified_ms < now_ms - _MAX_DRILL_AGE_MS
+        remedy = f"Run one now. To schedule them: `quiesce policies update {name} --drill-every 7d`"
+    if is_overdue and policy.last_snapshot_id:
+        if verified_ms:
+            summary = f"The last test restore of policy {name} was {format_age(now_ms - verified_ms)}."
+        else:
+            summary = f"No test restore has verified a snapshot of policy {name}."
+        yield Condition(Kind.DRILL_OVERDUE, name, _WARNING, summary, remedy, command)
+
+
+# --- Repositories
+
+
+def _check_repositories(state: HealthState) -> Iterator[Condition]:
+    for status in state.repositories:
+        if not status.error_reason:
+            continue
+        error = build_error_from_reason(status.error_reason, dict(status.error_fields))
+        if isinstance(error, RepositoryStalled):
+            summary = f"Repository {status.name} does not answer."
+            yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
+        elif not isinstance(error, RepositoryMissing) or status.expected.id:
+            summary = f"Repository {status.name} cannot be used."
+            yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
+        elif status.expected.encrypted:
+            # The first backup or copy creates only a plain repository.
+            summary = f"Repository {status.name} does not exist yet."
+            yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _WARNING, summary, error.message())
+    for name, space in state.spaces.items():
+        if space.free < _MIN_FREE_FRACTION * space.total:
+            yield Condition(
+                Kind.REPOSITORY_LOW, name, _WARNING, f"The disk of repository {name} is nearly full.",
+                "Free some space, use a larger disk, or keep fewer snapshots: docs/guide/retention.md",
+                detail=f"{format_size(space.free)} of {format_size(space.total)} free",
+            )  # fmt: skip
+    for name, count in state.missing.items():
+        if count:
+            yield Condition(
+                Kind.SNAPSHOT_MISSING, name, _ERROR,
+                f"{format_amount(count, 'snapshots')} disappeared from repository {name}.",
+                "Find out what has deleted them. The list names them, and says how to copy them back or to accept "
+                "the loss.",
+                shlex.join(["quiesce", "snapshots", "--repository", name]),
+            )  # fmt: skip
+
+
+def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
+    statuses = [status for status in state.repositories if status.HasField("kits")]
+    receipts = [receipt for status in statuses for receipt in status.kits.receipts]
+    if not receipts and not any(status.actual.encrypted for status in statuses):
+        return
+    # A repository of another cluster has the receipt of that cluster's kit, too.
+    latest_receipt = max(receipts, key=lambda receipt: (receipt.has_authority, receipt.written_ms), default=None)
+    file, remedy = latest_receipt.file if latest_receipt else "", "Write the kit again."
+    for status in statuses:
+        name = status.name
+        command = format_write_command(file, [f"{name}={status.address}"])
+        if not status.kits.receipts:
+            summary = f"Repository {name} is in no recovery kit."
+        elif not any(receipt.has_keys for receipt in status.kits.receipts):
+            summary = f"The keys of repository {name} have changed since the recovery kit was written."
+            command = format_write_command(file)
+        elif not any(receipt.has_keys and receipt.has_address for receipt in status.kits.receipts):
+            summary = f"The recovery kit has another address for repository {name}."
+        else:
+            continue
+        yield Condition(Kind.KIT_OUTDATED, name, _WARNING, summary, remedy, command)
+    if latest_receipt and not latest_receipt.has_authority:
+        yield Condition(
+            Kind.KIT_OUTDATED, "", _WARNING,
+            "The recovery kit does not have the certificate authority that the coordinator trusts.",
+            f"Copy the current ca.crt to all daemons. {remedy} If it does not know the directory of ca.key, add "
+            "--certs.",
+            format_write_command(file),
+        )  # fmt: skip
+
+
+_RULES = (
+    _check_cluster,
+    _check_coordinators,
+    _check_policies,
+    _check_members,
+    _check_disks,
+    _check_repositories,
+    _check_certificates,
+    _check_clocks,
+    _check_versions,
+    _check_indexes,
+    _check_recovery_kit,
+)

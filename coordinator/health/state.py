@@ -1,0 +1,190 @@
+"""The facts from which conditions follow, and how to ask the nodes for their part."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+from typing import NamedTuple, TypeVar
+
+from coordinator.schedule.policies import BackupPolicy
+from quiesce.client import AsyncAdmin
+from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, WrongCluster
+from quiesce.text import clock_ms
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
+
+Result = TypeVar("Result")
+NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
+# Stands for the observer among node ids.
+OBSERVER = 0
+_STATUS_TIMEOUT_S = 3.0
+
+
+class ClockOffset(NamedTuple):
+    """How far a clock is ahead of another one, and by how much this value may be wrong."""
+
+    offset_ms: float
+    error_ms: float
+
+
+class RepositorySpace(NamedTuple):
+    """The bytes on the file system of a repository."""
+
+    free: int
+    total: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HealthState:
+    """What an observer knows about a cluster. The observer is a coordinator, or a command that reaches none."""
+
+    now_ms: int
+    # The address of the coordinator. Empty: a command.
+    observer: str = ""
+
+    # Each member with its state or its error.
+    nodes: NodeStatuses = ()
+    # Why no node of the cluster answers.
+    cluster_error: QuiesceError | None = None
+    # Instead, a node answers that it waits for a restore.
+    awaits_restore: bool = False
+    # By node id, compared with the clock of the observer.
+    clocks: Mapping[int, ClockOffset] = field(default_factory=dict)
+    # As backups have found them. Below level 3, the nodes do not know this.
+    diverged_nodes: Collection[int] = ()
+
+    coordinators: Sequence[CoordinatorStatus] = ()
+    # Why no coordinator runs the backups. None: one does.
+    leadership_error: QuiesceError | None = None
+
+    # Why the following facts could not be read. They are then the last known ones.
+    read_error: QuiesceError | None = None
+    # None: they were never read.
+    policies: Sequence[BackupPolicy] | None = None
+    # The names of the policies that have a heartbeat in the configuration.
+    expected_policies: Collection[str] = ()
+    databases: Sequence[Database] = ()
+    repositories: Sequence[RepositoryStatus] = ()
+    # By the name of the repository: its free space, and the number of snapshots that have disappeared.
+    spaces: Mapping[str, RepositorySpace] = field(default_factory=dict)
+    missing: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def statuses(self) -> dict[int, NodeStatus]:
+        """The states of the nodes that answered, by node id."""
+        return {member.node_id: status for member, status in self.nodes if isinstance(status, NodeStatus)}
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether a node that answered knows a leader."""
+        return any(status.leader_id for status in self.statuses.values())
+
+
+async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:
+    """Return a state with only the facts of the nodes. Takes six seconds at most.
+
+    All `addresses` are asked at once, so that a node that hangs does not hide the others. Their answers name the other
+    members. Only nodes of `cluster_id` count. None: those of the first cluster that answers.
+    """
+    answers: dict[str, NodeStatus | QuiesceError] = {}
+    clocks: dict[int, ClockOffset] = {}
+    statuses: dict[int, NodeStatus] = {}
+
+    async def ask_node(address: str) -> None:
+        nonlocal cluster_id
+        began_ms = clock_ms()
+        status = await await_result_or_error(admin.status(address), address, _STATUS_TIMEOUT_S)
+        ended_ms = clock_ms()
+        if isinstance(status, NodeStatus):
+            cluster_id = cluster_id or status.cluster_id
+            if status.cluster_id and status.cluster_id == cluster_id:
+                statuses[status.node_id] = status
+                if status.clock_ms:
+                    offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
+                    clocks[status.node_id] = ClockOffset(offset_ms, (ended_ms - began_ms) / 2)
+        answers[address] = status
+
+    def explain_absence(address: str) -> QuiesceError:
+        answer = answers[address]
+        if isinstance(answer, QuiesceError):
+            return answer
+        if answer.cluster_id and cluster_id and not statuses:
+            return WrongCluster(actual=answer.cluster_id, expected=cluster_id)
+        if answer.cluster_id:
+            detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
+        else:
+            detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
+        return NoAnswer(addresses=address, seconds=_STATUS_TIMEOUT_S, detail=detail)
+
+    await asyncio.gather(*map(ask_node, dict.fromkeys(addresses)))
+    if not statuses:
+        errors = [explain_absence(address) for address in addresses]
+        # A refusal says more than the silence of another node.
+        return HealthState(
+            now_ms=clock_ms(),
+            cluster_error=max(errors, key=lambda error: isinstance(error, NotAuthenticated | WrongCluster)),
+            awaits_restore=any(map(_awaits_restore, answers.values())),
+        )
+    newest_status = max(statuses.values(), key=lambda status: status.applied_index)
+    members = sorted(newest_status.members, key=lambda member: member.node_id)
+    await asyncio.gather(
+        *map(ask_node, {member.address for member in members if member.node_id not in statuses} - answers.keys())
+    )
+    nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
+    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks)
+
+
+def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:
+    return isinstance(answer, NodeStatus) and answer.serving == SERVING_STATE_AWAITING_RESTORE
+
+
+def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOffset]:
+    """Compare the clock of each node, and that of `OBSERVER`, with their median.
+
+    The observer takes part, because two clocks have no majority.
+    """
+    clocks = {**clocks, OBSERVER: ClockOffset(0, 0)}
+    median_offset_ms = median(clock.offset_ms for clock in clocks.values())
+    # A slow answer makes the median uncertain, too.
+    median_error_ms = median(clock.error_ms for clock in clocks.values())
+    return {
+        node: ClockOffset(clock.offset_ms - median_offset_ms, clock.error_ms + median_error_ms)
+        for node, clock in clocks.items()
+    }
+
+
+async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout_s: float) -> Result | QuiesceError:
+    """Return the result of a call or its error, after `timeout_s` at most."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await call
+    except TimeoutError:
+        return NoAnswer(addresses=addresses, seconds=timeout_s, detail=f"no answer within {timeout_s:g} s")
+    except QuiesceError as error:
+        return error
+
+
+def get_cluster_levels(nodes: NodeStatuses) -> tuple[ClusterLevel, dict[int, int]]:
+    """Return the level of the cluster, and the level that each node supports. Version 0.1.0 reports neither."""
+    statuses = [status for _, status in nodes if isinstance(status, NodeStatus)]
+    newest = max(statuses, key=lambda status: status.applied_index, default=NodeStatus())
+    level = newest.cluster_level if newest.HasField("cluster_level") else ClusterLevel(level=1)
+    return level, {status.node_id: status.supported_level or 1 for status in statuses}
+
+
+def explain_blocked_level(level: ClusterLevel, supported_levels: Mapping[int, int], member_ids: Iterable[int]) -> str:
+    """Return why the level of the cluster does not rise, or an empty text if nothing prevents it."""
+    if level.held:
+        return f"The cluster is held at level {level.level}. To let the level rise: quiesce nodes level --rise"
+    highest = max(supported_levels.values(), default=0)
+    missing = [str(node) for node in member_ids if supported_levels.get(node, 0) < highest]
+    if level.level >= highest or not missing:
+        return ""
+    return (
+        f"The cluster has level {level.level}. It rises to {highest} when all nodes run a version that supports this. "
+        f"Missing: {', '.join(missing)}."
+    )

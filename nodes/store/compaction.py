@@ -1,0 +1,77 @@
+"""Estimates the space that RocksDB's compactions need, and finds dropped data in its tables. Pure.
+
+A compaction writes its output before it deletes its input, and rocksdict cannot limit the space that it takes. So the
+node computes the worst case from the tables: docs/decisions/0105-a-full-disk-is-no-dead-end.md.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+
+from nodes.store import keys
+from nodes.store.engine import INDEXES, PAGES, RECORDS, KeyRange, Table
+from nodes.store.schema import DatabaseSchema
+
+
+def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped: Sequence[KeyRange] = ()) -> int:
+    """Return the most that one compaction of a column family writes.
+
+    Level 0 is merged with `base_level` as a whole. A table of another level is merged with those that it overlaps in
+    the next level. With `dropped`, only the compaction of these ranges counts, and tables inside them give no output.
+    """
+    levels: dict[int, list[Table]] = {}
+    for table in tables:
+        if not any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in dropped):
+            levels.setdefault(table.level, []).append(table)
+    largest_bytes = sum(table.size_bytes for level in (0, base_level) for table in levels.get(level, ()))
+    for level, upper_tables in levels.items():
+        if level == 0:
+            continue
+        lower_tables = sorted(levels.get(level + 1, ()), key=lambda table: table.first_key)
+        offsets = [0, *itertools.accumulate(table.size_bytes for table in lower_tables)]
+        for upper in upper_tables:
+            if dropped and not any(key_range.overlaps(upper) for key_range in dropped):
+                continue
+            begin = bisect.bisect_left(lower_tables, upper.first_key, key=lambda table: table.last_key)
+            end = bisect.bisect_right(lower_tables, upper.last_key, key=lambda table: table.first_key)
+            largest_bytes = max(largest_bytes, upper.size_bytes + offsets[end] - offsets[begin])
+    return largest_bytes
+
+
+def estimate_dropped_bytes(tables: Iterable[Table], dropped: Sequence[KeyRange]) -> int:
+    """Return about how many bytes of a column family are in `dropped`. A table that is partly inside counts half."""
+    dropped_bytes = 0
+    for table in tables:
+        ranges = [key_range for key_range in dropped if key_range.overlaps(table)]
+        if any(key_range.contains(table.first_key) and key_range.contains(table.last_key) for key_range in ranges):
+            dropped_bytes += table.size_bytes
+        elif ranges:
+            dropped_bytes += table.size_bytes // 2
+    return dropped_bytes
+
+
+def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, DatabaseSchema]) -> set[KeyRange]:
+    """Return the ranges of dropped databases, record clusters and indexes in which a table begins or ends."""
+    if family not in (RECORDS, INDEXES, PAGES):
+        return set()
+    layout, get_range = (
+        (keys.INDEX, keys.get_index_range) if family == INDEXES else (keys.CLUSTER, keys.get_cluster_range)
+    )
+    live_ids = {
+        schema.id: {index.id for index in schema.message.indexes} if family == INDEXES else set(schema.clusters)
+        for schema in databases.values()
+    }
+    dropped = set()
+    for table in tables:
+        for key in (table.first_key, table.last_key):
+            # A shorter key is the bound of a range deletion.
+            if len(key) <= layout.size:
+                continue
+            database_id, part_id = layout.unpack_from(key)
+            if database_id not in live_ids:
+                dropped.add(KeyRange(family, *keys.get_database_range(database_id)))
+            elif part_id not in live_ids[database_id]:
+                dropped.add(KeyRange(family, *get_range(database_id, part_id)))
+    return dropped

@@ -1,0 +1,61 @@
+"""quiesce status: the conditions of a cluster and its backups, in a few lines."""
+
+from __future__ import annotations
+
+import asyncio
+
+import click
+
+from coordinator.health.conditions import Condition, Severity
+from coordinator.health.report import fetch_health
+from coordinator.health.state import HealthState
+from quiesce.client import AsyncClient
+from quiesce.errors import ExitCode
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount
+from quiesce.v1.health_pb2 import HealthReport
+from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
+from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import health_to_json
+
+
+@click.command(name="status")
+@cluster_option
+@coordinator_option
+@pass_output
+def show_status(output: Output, cluster: str, coordinator: str) -> int:
+    """Show whether the cluster and its backups are healthy, and otherwise what to do.
+
+    $ quiesce status
+
+    The doctor, the status page, the metrics and the webhook show the same conditions. The exit code is 0 without
+    errors, and 9 if there are some.
+    """
+    report, _ = asyncio.run(read_health(cluster, coordinator))
+    conditions = list(map(Condition.from_message, report.conditions))
+    lines = [_format_overview(report)] if report.cluster_id else []
+    for condition in conditions:
+        lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
+        if condition.detail:
+            lines.append(f"{'':8} {escape_to_single_line(condition.detail)}")
+        lines.append(f"{'':8} -> {condition.remedy}")
+        if condition.command:
+            lines.append(f"{'':11} {condition.command}")
+    if not conditions:
+        lines.append("Healthy.")
+    output.print_result(health_to_json(report), "\n".join(lines))
+    has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
+    return ExitCode.ATTENTION if has_errors else ExitCode.SUCCESS
+
+
+async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
+    """Return the result of `fetch_health`, with the credentials of the running command."""
+    async with AsyncClient(cluster, name="quiesce status", **find_credentials(cluster)) as client:
+        return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
+
+
+def _format_overview(report: HealthReport) -> str:
+    counts = [format_amount(report.nodes, "nodes")]
+    if report.coordinators:
+        counts.append(format_amount(len(report.coordinators), "coordinators"))
+    backup = f" Last scheduled backup: {format_age(clock_ms() - report.last_success_ms)}."
+    return f"Cluster {report.cluster_name}: {', '.join(counts)}.{backup if report.last_success_ms else ''}"

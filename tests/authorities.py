@@ -1,0 +1,22 @@
+"""Certificate authorities that end sooner than those of `quiesce certs init`."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+
+def change_authority_end(directory: Path, expires: datetime) -> None:
+    """Give the authority in a directory of `quiesce certs` another end. Its key stays."""
+    old = x509.load_pem_x509_certificate((directory / "ca.crt").read_bytes())
+    key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    begins = min(old.not_valid_before_utc, expires - timedelta(days=1))
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, key.public_key(), old.serial_number, begins, expires, list(old.extensions)
+    )
+    (directory / "ca.crt").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))

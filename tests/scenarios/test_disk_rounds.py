@@ -1,0 +1,111 @@
+"""A full disk is no dead end: backups work, nodes start, and a drop brings writes back.
+
+DISK_ROUNDS sets how often a new cluster is filled. The rounds differ in disk, reserve and size of the writes.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from quiesce import Client
+from quiesce.limits import MEBIBYTE
+from quiesce_core.base.paths import read_free_bytes
+from tests.scenarios.cli import quiesce
+from tests.scenarios.cluster import Cluster
+from tests.scenarios.daemon import until
+from tests.scenarios.small_disks import create_blob_database, fill_disk, read_disk, run_on_small_disks, write_blobs
+
+pytestmark = [pytest.mark.scenario, pytest.mark.long, pytest.mark.timeout(600)]
+
+# The size of the disks in MiB, and the reserve. 1 GiB is the default of large disks; "" is the default of 5 %.
+SETTINGS = ((60, ""), (64, "16MiB"), (80, ""), (80, "20MiB")) * 2 + ((1_850, "1GiB"), (400, "100MiB"))
+ROUNDS = range(int(os.environ.get("DISK_ROUNDS", "4")))
+
+
+def back_up(cluster: Cluster, *options: str) -> None:
+    answer = quiesce("backup", "--coordinator", cluster.coordinator_address, *options, timeout_s=180)
+    assert answer.code == 0, answer.error
+
+
+def drop_and_await_writes(cluster: Cluster, client: Client) -> None:
+    """Drop `junk`, and wait until every node serves and has free space."""
+    client.drop_database("junk")
+
+    def has_free_space(node: int) -> bool:
+        cluster.check_alive()
+        disk = read_disk(cluster, node, client)
+        return not disk.full and not disk.dropped_bytes and disk.free_bytes > disk.reserve_bytes + 10 * MEBIBYTE
+
+    until(lambda: all(map(has_free_space, cluster.nodes)), 120, "the drop frees space on every node")
+    cluster.wait_until_serving()
+    assert write_blobs(client, "shop", MEBIBYTE)
+
+
+@pytest.mark.parametrize("number", ROUNDS)
+def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int) -> None:
+    disk_mib, reserve = SETTINGS[number % len(SETTINGS)]
+    rng = random.Random(number)
+    disk_bytes = (disk_mib + rng.randrange(8)) * MEBIBYTE
+    with run_on_small_disks(tmp_path, disk_bytes, reserve) as (cluster, disks), cluster.client() as client:
+        for database in rng.sample(["shop", "junk"], 2):
+            create_blob_database(client, database)
+        acknowledged = {"shop": write_blobs(client, "shop", rng.choice([1, 5]) * MEBIBYTE), "junk": {}}
+
+        def write_until_refused(batch_size: int) -> None:
+            with cluster.client(timeout_s=5) as writer:
+                acknowledged["junk"].update(write_blobs(writer, "junk", disk_bytes, batch_size=batch_size))
+
+        with ThreadPoolExecutor() as pool:
+            writers = pool.map(write_until_refused, rng.choice([[3], [1, 3, 10]]))
+            back_up(cluster, "--database", "shop")
+            list(writers)
+        cluster.check_alive()
+        assert all(read_free_bytes(disk) > 0 for disk in disks.values())
+
+        cluster.kill()
+        if rng.random() < 0.5:
+            # Another program takes the rest.
+            for disk in disks.values():
+                fill_disk(disk, leave=0)
+        for daemon in [*cluster.nodes.values(), cluster.coordinator]:
+            daemon.start()
+        until(lambda: all(cluster.status(node, client) for node in cluster.nodes), 60, "every node starts")
+        for database, hashes in acknowledged.items():
+            stored = {record.rid: hash(record.body) for record in client.scan(database)}
+            assert hashes.items() <= stored.items()
+        back_up(cluster, "--database", "shop")
+        drop_and_await_writes(cluster, client)
+
+
+def test_follower_with_smaller_disk_catches_up_after_drop(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 120 * MEBIBYTE) as (cluster, disks), cluster.client() as client:
+        for database in ("shop", "junk"):
+            create_blob_database(client, database)
+        follower = cluster.followers()[0]
+        fill_disk(disks[follower], leave=25 * MEBIBYTE)
+        write_blobs(client, "junk", 50 * MEBIBYTE)
+        assert read_disk(cluster, follower, client).full
+        drop_and_await_writes(cluster, client)
+
+
+def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> None:
+    with run_on_small_disks(tmp_path, 100 * MEBIBYTE) as (cluster, disks), cluster.client() as client:
+        create_blob_database(client, "junk")
+        write_blobs(client, "junk", 15 * MEBIBYTE)
+        lease = client.admin.drain(2, "tests", "a backup that hangs", 600_000, keep_serving=True)
+        client.admin.checkpoint(lease.epoch)
+        client.drop_database("junk")
+
+        def is_held() -> bool:
+            disk = read_disk(cluster, 2, client)
+            return not disk.dropped_bytes and [holder.name for holder in disk.holders] == [str(lease.epoch)]
+
+        until(is_held, 60, "the node names the checkpoint")
+        free_bytes = read_free_bytes(disks[2])
+        assert "1 checkpoint." in quiesce("nodes", "release-space", "2", "--cluster", cluster.addresses).output
+        until(lambda: read_free_bytes(disks[2]) > free_bytes + 10 * MEBIBYTE, 60, "the space is free")

@@ -1,0 +1,301 @@
+"""Every control of the status page in a browser, with two databases, two policies and two repositories. Then faults.
+
+The screenshots are in the directory `screenshots` of the test's temporary directory. Look at them after a change.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, Page, expect, sync_playwright
+
+from quiesce.text import format_size
+from tests.paths import program
+from tests.scenarios.cli import quiesce
+from tests.scenarios.daemon import Daemon, until
+from tests.scenarios.production import NAME, POLICY, Production, open_empty_site
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+_PASSWORD, _SECOND_POLICY = "a password of the tests", "weekly"
+_WAIT_MS = 90_000
+# Collects the kinds of controls that the page has shown, and those that were used.
+_TRACK_CONTROLS = """
+const CONTROLS = "a, button, input, select, textarea, summary";
+const describe = (control) => [
+  control.closest("nav") ? control.getAttribute("href") : location.hash.split("/")[1] ?? "restore",
+  control.parentElement.closest("[class]")?.className, control.tagName, control.name === "mode" ? control.value : "",
+].join(" ");
+const describeAnywhere = (control) => (control.tagName === "SUMMARY" || control.closest(".command, .log-in")
+  ? `${control.parentElement.className} ${control.tagName} ${control.type}` : describe(control));
+window.shownControls = new Set();
+window.usedControls = new Set();
+new MutationObserver(() => document.querySelectorAll(CONTROLS).forEach((control) => {
+  control.kind ??= describeAnywhere(control);
+  shownControls.add(control.kind);
+})).observe(document, { childList: true, subtree: true });
+for (const type of ["click", "input"]) {
+  addEventListener(type, (event) => usedControls.add(event.target.closest(CONTROLS)?.kind), true);
+}
+"""
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Production]:
+    """Each database has a class that the other one lacks. The second policy writes to the second repository."""
+    with open_empty_site(tmp_path) as site:
+        site.create()
+        with site.connect_application() as client:
+            for database, statement in (
+                ("orders", "CREATE CLASS Invoice"),
+                ("orders", "UPDATE Person SET name = 'Buyer' WHERE number = 0"),
+                ("people", "CREATE CLASS Friend EXTENDS V"),
+                ("people", "CREATE CLASS Knows EXTENDS E"),
+                ("people", "INSERT INTO Friend (name) VALUES ('Ada'), ('Bob')"),
+                ("people", "CREATE EDGE Knows FROM (SELECT FROM V WHERE name = 'Ada') TO (SELECT FROM V SKIP 1)"),
+            ):
+                client.command(database, statement)
+        arguments = ("users", "create", "ada", "--role", "admin", "--password-file", "-")
+        assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120).code
+        site.run("policies", "create", _SECOND_POLICY, "--every", "7d", "--repository", "offsite")
+        # As the page says.
+        site.environment["QUIESCE_KEY_FILE"] = str(site.kit)
+        yield site
+
+
+@pytest.fixture
+def page(site: Production) -> Iterator[Page]:
+    """The page before the log-in. An error in a script fails the test."""
+    # Browsers offer the clipboard to every loopback address.
+    address = f"{site.subnet}.1:2480"
+    web = Daemon(["web", "--listen", address], site.operator / "web.log", environment=dict(site.environment))
+    web.start()
+    try:
+        with sync_playwright() as playwright:
+            chromium = program("chromium", "Debian's package chromium")
+            browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+            page = browser.new_page(
+                viewport={"width": 1280, "height": 720}, permissions=["clipboard-read", "clipboard-write"]
+            )
+            page.set_default_timeout(_WAIT_MS)
+            expect.set_options(timeout=_WAIT_MS)
+            script_errors: list[str] = []
+            page.on("pageerror", lambda error: script_errors.append(str(error)))
+            page.add_init_script(_TRACK_CONTROLS)
+            until(lambda: "status page" in web.tail(), 60, "the web server starts")
+            page.goto(f"http://{address}/")
+            yield page
+            take_screenshot(page, site, "last")
+            assert script_errors == []
+    finally:
+        web.kill()
+
+
+def take_screenshot(page: Page, site: Production, name: str) -> None:
+    page.screenshot(path=site.operator.parents[1] / "screenshots" / f"{name}.png")
+    assert "`" not in page.locator("body").inner_text()
+
+
+def open_view(page: Page, title: str) -> None:
+    link = page.locator("nav").get_by_role("link", name=title)
+    link.click()
+    expect(link).to_have_attribute("aria-current", "page")
+
+
+def get_headline(page: Page) -> Locator:
+    return page.locator(".headline .first")
+
+
+def submit_password(page: Page, password: str) -> None:
+    page.get_by_label("User").fill("ada")
+    page.get_by_label("Password").fill(password)
+    page.get_by_role("button", name="Log in").click()
+
+
+def log_in(page: Page) -> None:
+    """On a busy machine, an attempt may time out."""
+
+    def try_log_in() -> bool:
+        with page.expect_response(lambda response: response.request.method == "POST") as answer:
+            submit_password(page, _PASSWORD)
+        return answer.value.ok
+
+    until(try_log_in, 180, "the user is logged in", every_s=3)
+
+
+def paste_into_shell(page: Page, site: Production, parent: Locator) -> str:
+    """Copy a command with its button, run it in the operator's shell, and return its output."""
+    parent.get_by_role("button", name="Copy").first.click()
+    parent.get_by_role("button", name="Copied").wait_for()
+    command = page.evaluate("navigator.clipboard.readText()")
+    script = f'quiesce() {{ "{sys.executable}" -m quiesce_tools "$@"; }}\n{command}'
+    process = subprocess.run(
+        ["sh", "-c", script], cwd=site.operator, env=site.environment, capture_output=True, text=True, check=False
+    )
+    assert process.returncode == 0, f"{command}\n{process.stderr}"
+    return process.stdout
+
+
+def test_every_control_works_and_each_fault_appears_once(site: Production, page: Page) -> None:
+    snapshot_id = site.back_up()
+    offsite_job = site.run_json("policies", "run", _SECOND_POLICY, "--wait")
+    submit_password(page, "wrong")
+    page.get_by_role("alert").wait_for()
+    log_in(page)
+    expect(page.locator("nav .cluster")).to_have_text(f"Cluster {NAME}")
+    expect(page).to_have_title(re.compile(f"^{NAME} "))
+    use_data_view(page)
+    use_query_view(page)
+    use_repositories_view(page, site)
+    use_snapshots_view(page, snapshot_id)
+    use_restore_and_cost_views(page, site, offsite_job["id"])
+    use_conditions(page, site)
+    page.get_by_role("button", name="Log out").click()
+    log_in(page)
+    lose_repository(page, site)
+    lose_daemons(page, site)
+    assert page.evaluate("[...shownControls].filter((kind) => !usedControls.has(kind))") == []
+
+
+def use_data_view(page: Page) -> None:
+    open_view(page, "Data")
+    page.get_by_role("link", name="Invoice").wait_for()
+    page.get_by_label("Database").select_option(label="people")
+    page.get_by_role("link", name="Friend").click()
+    expect(page.get_by_role("link", name="Invoice")).to_have_count(0)
+    page.get_by_role("row", name=re.compile(r"^#.* Bob")).get_by_role("link").click()
+    expect(get_headline(page)).to_have_text("1 vertex.")
+    for link, answer in (("Query this class", "2 rows"), ("Show it as a graph", "2 vertices")):
+        page.go_back()
+        page.get_by_role("link", name=link).click()
+        expect(get_headline(page)).to_contain_text(answer)
+        expect(page.get_by_label("Database")).to_have_value("people")
+
+
+def use_query_view(page: Page) -> None:
+    def run_query(statement: str) -> None:
+        page.get_by_label("Query", exact=True).fill(statement)
+        page.get_by_role("button", name="Run").click()
+
+    run_query("SELECT FROM Friend WHERE name = 'Ada'")
+    expect(get_headline(page)).to_have_text("1 vertex.")
+    page.get_by_role("combobox", name="Vertex").select_option(label="Ada")
+    page.get_by_role("button", name="Knows: show 1").click()
+    page.get_by_text("Choose one of 2").wait_for(state="attached")
+    for mode, text in (("Explain", "FETCH FROM CLASS Friend"), ("JSON", '"name": "Ada"')):
+        page.get_by_role("radio", name=mode).click()
+        expect(page.locator("pre")).to_contain_text(text)
+    page.get_by_role("radio", name="Table").click()
+    page.get_by_role("cell", name="Ada").wait_for()
+    expect(get_headline(page)).to_contain_text("1 row in")
+    with page.expect_response("**/status/query/people"):
+        page.get_by_role("button", name="Run").click()
+
+    run_query("SELECT FROM Person WHERE number = 0")
+    page.get_by_role("cell", name="Person 0").wait_for()
+    page.get_by_label("Database").select_option(label="orders")
+    page.get_by_role("cell", name="Buyer").wait_for()
+    page.get_by_role("radio", name="Graph").click()
+    expect(page.get_by_role("cell", name="Buyer")).to_have_count(0)
+    page.go_back()
+    page.get_by_role("cell", name=re.compile("^#")).get_by_role("link").click()
+    page.locator(".graph").wait_for()
+    run_query("SELECT FROM Friend")
+    expect(get_headline(page)).to_have_text("The query failed.")
+    open_view(page, "Query")
+
+
+def use_repositories_view(page: Page, site: Production) -> None:
+    stored_bytes = site.run_json("repository", "stats", site.repository)["bytes_stored"]
+    open_view(page, "Repositories")
+    default, offsite = (page.locator("tbody tr").nth(index).get_by_role("cell") for index in (0, 1))
+    today, protection = re.compile("^today"), ["encrypted", "locked for 1 d"]
+    expect(default).to_have_text([format_size(stored_bytes), "1", today, *protection, POLICY, "–"])
+    copies = f"{POLICY}, from default: 1"
+    expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, _SECOND_POLICY, copies])
+    expect(get_headline(page)).to_have_text("The newest snapshot is only in offsite.")
+    take_screenshot(page, site, "repositories")
+
+
+def use_snapshots_view(page: Page, snapshot_id: str) -> None:
+    open_view(page, "Snapshots")
+    expect(page.get_by_role("row", name="default, offsite")).to_contain_text(POLICY)
+    for policy in (_SECOND_POLICY, POLICY):
+        page.get_by_role("rowheader", name=policy).get_by_role("link").click()
+        page.get_by_role("row", name=re.compile("^people 23 ")).wait_for()
+    expect(page.locator(".inside code")).to_contain_text(snapshot_id)
+
+
+def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str) -> None:
+    open_view(page, "Restore")
+    # The newest snapshot is only in the repository whose address has `&` and a profile.
+    paste_into_shell(page, site, page.locator(".next"))
+    assert list((site.operator / "restored").glob("node-*"))
+    shutil.rmtree(site.operator / "restored")
+    for calendar in (page.locator(".policy", has_text=policy) for policy in (POLICY, _SECOND_POLICY)):
+        calendar.get_by_role("radio").last.check()
+        expect(calendar.locator("code")).to_contain_text("quiesce restore")
+    page.get_by_role("link", name="steps and cost").first.click()
+    page.get_by_role("combobox").select_option(offsite_job_id)
+    page.wait_for_url(f"**/{offsite_job_id}")
+
+    # It takes some seconds, in which only the coordinators and this page call the nodes.
+    backup = site.try_run("backup", "--full", "--rate-limit", "1k")
+    assert backup.code == 0, backup.error
+    assert len((backup.error + backup.output).splitlines()) <= 10
+    open_view(page, "Backup cost")
+    expect(get_headline(page)).to_have_text("Nothing: clients made no calls.")
+    expect(page.get_by_text("p99")).to_have_count(0)
+    take_screenshot(page, site, "cost")
+
+
+def use_conditions(page: Page, site: Production) -> None:
+    site.run("policies", "pause", _SECOND_POLICY)
+    condition = page.locator(".conditions details", has_text="is paused")
+    condition.locator("summary").click()
+    take_screenshot(page, site, "paused")
+    paste_into_shell(page, site, condition)
+    expect(condition).to_have_count(0)
+
+
+def lose_repository(page: Page, site: Production) -> None:
+    site.offsite_s3.kill()
+    open_view(page, "Restore")
+    expect(page.locator(".conditions summary", has_text="Repository offsite")).to_have_count(1)
+    # Only the first policy has a snapshot in the other repository.
+    for policy, state in ((_SECOND_POLICY, "unknown"), (POLICY, "made")):
+        expect(page.locator(".policy", has_text=policy).locator("label").last).to_have_attribute("data-status", state)
+    expect(get_headline(page)).to_contain_text("Yes, to")
+    assert page.locator("main").inner_text().count("offsite") == 1
+    take_screenshot(page, site, "repository-lost")
+    page.locator(".headline summary").click()
+    expect(page.locator(".headline details p")).to_contain_text("Repository offsite")
+    open_view(page, "Repositories")
+    expect(page.get_by_role("row", name="offsite").last).to_contain_text("unknown")
+    take_screenshot(page, site, "repository-lost-list")
+
+
+def lose_daemons(page: Page, site: Production) -> None:
+    open_view(page, "Nodes")
+    coordinators = page.get_by_role("table", name="Coordinators")
+    expect(coordinators).to_contain_text("leader")
+    expect(coordinators).to_contain_text("standby")
+    site.hosts[f"{site.subnet}.3"].kill()
+    expect(page.get_by_role("row", name=re.compile("^3 "))).to_contain_text("since today")
+    expect(page.get_by_role("row", name="node 3 unreachable")).to_have_count(1)
+    assert len(re.findall("Node 3", page.locator("main").inner_text())) == 1
+    take_screenshot(page, site, "node-lost")
+
+    site.kill()
+    open_view(page, "Restore")
+    expect(get_headline(page)).to_have_text("Unknown at the moment.")
+    expect(page.locator("nav .cluster")).to_contain_text(NAME)
+    take_screenshot(page, site, "site-lost")
+    assert " all" in paste_into_shell(page, site, page.locator("main > .command").first)
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

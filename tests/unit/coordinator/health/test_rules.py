@@ -1,0 +1,132 @@
+"""The limits of the rules. tests/scenarios/test_conditions.py shows that a real cluster can reach each condition."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordinator.health.conditions import Condition, ConditionKind, Severity
+from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
+from coordinator.health.rules import find_conditions
+from coordinator.health.state import ClockOffset, HealthState
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, RunKind
+from quiesce.errors import Unavailable
+from quiesce.text import DAY_MS
+from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
+from quiesce_core.server.expiry import CertificateExpiry
+
+HOUR_MS = 3_600_000
+NOW_MS = 20_000 * DAY_MS
+NO_ANSWER = Unavailable(addresses="x", seconds=1, detail="refused")
+
+
+def make_policy(success_ms: int = NOW_MS, **settings: Any) -> BackupPolicy:
+    """Return a policy whose backup and drill have both succeeded at `success_ms`."""
+    spec = BackupPolicySpec(name="p", **{"every_ms": DAY_MS} | settings)
+    policy = replace(BackupPolicy.from_spec(spec, success_ms), last_snapshot_id="s")
+    for kind in RunKind:
+        policy = policy.with_runs(kind, last_success_ms=success_ms)
+    return policy
+
+
+def find_problems(status: dict[str, Any] | None = None, **facts: Any) -> dict[str, Condition]:
+    """Return the conditions of a healthy cluster with these changes, by kind."""
+    node = NodeStatus(**{"node_id": 1, "leader_id": 1, "serving": SERVING_STATE_SERVING} | (status or {}))
+    state = HealthState(now_ms=NOW_MS, observer="c", nodes=[(Member(node_id=1), node)], policies=[make_policy()])
+    return {condition.kind: condition for condition in find_conditions(replace(state, **facts))}
+
+
+def test_healthy_cluster_has_no_condition() -> None:
+    assert find_problems() == {}
+
+
+@pytest.mark.parametrize("interval_ms", [60_000, HOUR_MS, DAY_MS, 7 * DAY_MS])
+def test_snapshot_is_too_old_within_one_interval_or_six_hours(interval_ms: int) -> None:
+    policy = make_policy(every_ms=interval_ms)
+    due_ms, limit_ms = policy.compute_next_run_ms(RunKind.BACKUP, NOW_MS), min(interval_ms, 6 * HOUR_MS)
+    assert not find_problems(policies=[policy], now_ms=due_ms + limit_ms // 2)
+    assert [*find_problems(policies=[policy], now_ms=due_ms + limit_ms - 4_000)] == [ConditionKind.SNAPSHOT_TOO_OLD]
+
+
+def test_only_a_snapshot_ends_too_old() -> None:
+    old = make_policy(NOW_MS - 3 * DAY_MS)
+    paused = old.with_runs(RunKind.BACKUP, table=old.backups.table.pause())
+    rescheduled = old.with_spec(replace(old.spec, every_ms=HOUR_MS), NOW_MS, "schedule")
+    for policy in (paused, paused.resume(NOW_MS), rescheduled):
+        assert find_problems(policies=[policy])[ConditionKind.SNAPSHOT_TOO_OLD].severity is Severity.ERROR
+    assert find_problems(policies=[paused])[ConditionKind.SNAPSHOT_TOO_OLD].command.startswith(
+        "quiesce policies resume"
+    )
+    assert [*find_problems(policies=[old.reset_for_restored_cluster()])] == [ConditionKind.POLICY_PAUSED]
+
+
+def test_remembered_policy_becomes_too_old_without_the_cluster() -> None:
+    conditions = find_problems(nodes=(), cluster_error=NO_ANSWER, read_error=NO_ANSWER, now_ms=NOW_MS + 2 * DAY_MS)
+    assert [*conditions] == [ConditionKind.CLUSTER_UNREACHABLE, ConditionKind.SNAPSHOT_TOO_OLD]
+
+
+def test_unread_state_is_an_error() -> None:
+    assert find_problems(policies=None, read_error=NO_ANSWER)[ConditionKind.STATE_UNKNOWN].severity is Severity.ERROR
+
+
+def test_scheduled_drills_are_not_asked_for() -> None:
+    policy = make_policy(drill=DrillSpec(every_ms=7 * DAY_MS)).with_runs(RunKind.DRILL, last_success_ms=0)
+    assert not find_problems(policies=[policy])
+    overdue = find_problems(policies=[policy], now_ms=NOW_MS + 9 * DAY_MS)[ConditionKind.DRILL_OVERDUE]
+    assert "--drill-every" not in overdue.remedy
+
+
+@pytest.mark.parametrize(("copied_hours_ago", "is_behind"), [(2, False), (14, True)])
+def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_behind: bool) -> None:
+    policy = make_policy(every_ms=HOUR_MS, repositories=("", "offsite"))
+    policy = policy.with_copy_state(
+        CopyState("offsite", "earlier", last_success_ms=NOW_MS - copied_hours_ago * HOUR_MS)
+    )
+    assert (ConditionKind.COPY_BEHIND in find_problems(policies=[policy])) is is_behind
+
+
+@pytest.mark.parametrize(
+    ("certificate_days", "authority_days", "expected"),
+    [
+        (31, 31, {}),
+        (29, 300, {ConditionKind.CERTIFICATE_EXPIRES: Severity.WARNING}),
+        (-1, 300, {ConditionKind.CERTIFICATE_EXPIRES: Severity.ERROR}),
+        (300, 29, {ConditionKind.AUTHORITY_EXPIRES: Severity.WARNING}),
+        (-1, -1, {ConditionKind.AUTHORITY_EXPIRES: Severity.ERROR}),
+    ],
+)
+def test_earliest_link_is_named(certificate_days: int, authority_days: int, expected: dict[str, Severity]) -> None:
+    expiry = CertificateExpiry("daemon", NOW_MS + certificate_days * DAY_MS, NOW_MS + authority_days * DAY_MS)._asdict()
+    for conditions in (find_problems(expiry), find_problems(coordinators=[CoordinatorStatus(answers=True, **expiry)])):
+        assert {kind: condition.severity for kind, condition in conditions.items()} == expected
+
+
+def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
+    lease = ReplicaLease(node_id=1, soft=True, acquired_ms=NOW_MS)
+    status = {"serving": SERVING_STATE_DRAINED, "allows_soft_drain": True, "lease": lease}
+    assert not find_problems(status | {"log_time_ms": NOW_MS + 5 * HOUR_MS})
+    assert [*find_problems(status | {"log_time_ms": NOW_MS + 7 * HOUR_MS})] == [ConditionKind.NODE_NOT_SERVING]
+
+
+def test_closed_internal_port_is_named() -> None:
+    leader = NodeStatus(leader_id=1, node_id=1, members=[Member(node_id=2, internal_port=17101, active=False)])
+    conditions = find_problems(nodes=[(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2))])
+    assert "Open port 17101 of node 2" in conditions[ConditionKind.NODE_DOWN].remedy
+
+
+def test_slow_response_is_not_reported_as_clock_skew() -> None:
+    assert not find_problems(clocks={1: ClockOffset(0, 1), 2: ClockOffset(3_000, 2_500), 3: ClockOffset(0, 1)})
+    skewed = find_problems(clocks={1: ClockOffset(0, 1), 2: ClockOffset(400_000, 1)})[ConditionKind.CLOCK_SKEW]
+    assert (skewed.subject, skewed.severity) == ("2", Severity.ERROR)
+
+
+def test_silent_coordinator_is_forgotten_only_if_replaced() -> None:
+    silent = CoordinatorRecord("a", "a", "", False, CertificateExpiry(), NOW_MS - DAY_MS, NOW_MS)
+    survivor = CoordinatorRecord("b", "b", "", True, CertificateExpiry(), NOW_MS - HOUR_MS, NOW_MS)
+    newcomer = CoordinatorRecord("c", "c", "", True, CertificateExpiry(), NOW_MS + 1, NOW_MS + 1)
+    assert not is_obsolete(silent, [survivor], NOW_MS + DAY_MS)
+    assert is_obsolete(silent, [survivor], NOW_MS + 8 * DAY_MS)
+    assert is_obsolete(silent, [newcomer], NOW_MS + 1)

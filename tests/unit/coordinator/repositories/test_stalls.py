@@ -1,0 +1,193 @@
+"""A repository that hangs fails after its deadline, and delays no work on the others."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.repositories import access, stalls
+from coordinator.repositories.access import MAX_THREADS, Repositories, RepositoryThreads
+from coordinator.retention.pruner import RetentionRoute
+from quiesce.errors import RepositoryBusy, RepositoryStalled
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.removal import read_pin_reasons
+from quiesce_core.repository.storage import DirectoryStore, ObjectStore
+from tests.unit.coordinator.fakes import FakeCluster, new_repository, new_threads
+from tests.unit.coordinator.retention.test_retention import HOUR, START, Coordinator, add_second_site
+from tests.unit.coordinator.snapshots.test_copier import CopierFixture
+from tests.waiting import until
+
+pytestmark = pytest.mark.timeout(60)
+# The others do not touch the storage, or are called only when a process ends.
+OPERATIONS = sorted(
+    {name for name in vars(ObjectStore) if not name.startswith("_")} - {"location", "to_stored_name", "abort_writes"}
+)
+TIMEOUT_S = 0.02
+
+
+class HangingMount:
+    """Makes operations on a directory wait until `repair`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._monkeypatch = monkeypatch
+        self._repaired = threading.Event()
+        self.waiting_calls: list[str] = []
+
+    def hang(self, location: str | Path, *operations: str) -> None:
+        def wrap_operation(operation: Callable[..., Any]) -> Callable[..., Any]:
+            def wait_and_call(store: DirectoryStore, *arguments: Any) -> Any:
+                if store.location == str(location):
+                    self.waiting_calls.append(operation.__name__)
+                    self._repaired.wait(60)
+                return operation(store, *arguments)
+
+            return wait_and_call
+
+        for name in operations or OPERATIONS:
+            self._monkeypatch.setattr(DirectoryStore, name, wrap_operation(getattr(DirectoryStore, name)))
+
+    def repair(self) -> None:
+        self._repaired.set()
+
+
+@pytest.fixture
+def mount(monkeypatch: pytest.MonkeyPatch) -> Iterator[HangingMount]:
+    monkeypatch.setattr(stalls, "_FULL_SCAN_S", 0.0)
+    monkeypatch.setattr(stalls, "_MIN_BYTES_PER_S", 1 << 40)
+    monkeypatch.setattr(access, "_STALL_POLL_S", TIMEOUT_S)
+    hanging_mount = HangingMount(monkeypatch)
+    yield hanging_mount
+    hanging_mount.repair()
+
+
+def new_impatient_threads() -> RepositoryThreads:
+    threads = new_threads()
+    threads.known_repositories.stalls.timeout_s = TIMEOUT_S
+    return threads
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: HangingMount, operation: str) -> None:
+    location = new_repository(tmp_path)
+    samples = {"str": "pins/x", "bytes": b"x", "int": 1, "float": 0.0}
+    _, *parameters = inspect.signature(getattr(ObjectStore, operation)).parameters.values()
+
+    def call_operation(repository: Repository) -> None:
+        result = getattr(repository.objects, operation)(*(samples[parameter.annotation] for parameter in parameters))
+        if isinstance(result, Iterator):
+            list(result)
+
+    mount.hang(location, operation)
+    with pytest.raises(RepositoryStalled, match=location):
+        await new_impatient_threads().run_with_repository(location, call_operation)
+
+
+async def test_long_call_without_a_pending_operation_has_no_deadline(tmp_path: Path) -> None:
+    threads, location = new_impatient_threads(), new_repository(tmp_path)
+    assert await threads.run(location, lambda: threading.Event().wait(10 * TIMEOUT_S)) is False
+
+
+async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mount: HangingMount) -> None:
+    hanging, healthy = new_repository(tmp_path / "hanging"), new_repository(tmp_path / "healthy")
+    repositories = Repositories(new_threads())
+    mount.hang(hanging)
+    calls = [
+        asyncio.create_task(call(hanging))
+        for call in (repositories.list_snapshots, repositories.check_writable)
+        for _ in range(MAX_THREADS)
+    ]
+    await until(lambda: len(mount.waiting_calls) == len(calls))
+    with pytest.raises(RepositoryBusy):
+        await repositories.list_snapshots(hanging)
+    assert await repositories.list_snapshots(healthy) == []
+    await repositories.check_writable(healthy)
+    mount.repair()
+    await asyncio.gather(*calls)
+
+
+async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, mount: HangingMount) -> None:
+    location, threads = new_repository(tmp_path), new_impatient_threads()
+    repositories, detector = Repositories(threads), threads.known_repositories.stalls
+    mount.hang(location, "check_writable")
+    with pytest.raises(RepositoryStalled):
+        await repositories.check_writable(location)
+    await until(lambda: mount.waiting_calls and detector.is_stalled(location))
+    detector.timeout_s = 60
+    assert (await repositories.get_status("default", location)).error_reason == RepositoryStalled.reason()
+    # Later calls do not fail because of it.
+    assert await repositories.list_snapshots(location) == []
+    mount.repair()
+    await until(lambda: not detector.is_stalled(location))
+
+
+async def test_slow_repository_keeps_its_status_until_the_probe_times_out(
+    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location, repositories = new_repository(tmp_path), Repositories(new_threads())
+    monkeypatch.setattr(access, "_PROBE_WAIT_S", 0.0)
+    status = await repositories.get_status("default", location)
+    assert status.actual.id
+    mount.hang(location)
+    assert await repositories.get_status("default", location) == status
+    monkeypatch.setattr(access, "_PROBE_TIMEOUT_S", TIMEOUT_S)
+    while (await repositories.get_status("default", location)).error_reason != RepositoryStalled.reason():  # noqa: ASYNC110
+        await asyncio.sleep(TIMEOUT_S)
+    mount.repair()
+    await asyncio.gather(*repositories._running_probes)
+
+
+async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
+    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    coordinator.snapshot("s0", START)
+    repository, repositories = open_repository(coordinator.repository), Repositories(new_impatient_threads())
+    mount.hang(coordinator.repository, "put_if_absent")
+    earlier_threads = set(threading.enumerate())
+    with pytest.raises(RepositoryStalled):
+        async with repositories.pin_temporarily(coordinator.repository, "s0", "a test"):
+            pass
+    mount.repair()
+    await until(lambda: set(threading.enumerate()) <= earlier_threads)
+    assert not read_pin_reasons(repository, START)
+
+
+async def test_retention_continues_beside_a_hanging_repository(tmp_path: Path, mount: HangingMount) -> None:
+    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    offsite, ready = await add_second_site(coordinator, tmp_path), asyncio.Event()
+    await coordinator.add("other", last=1)
+    mount.hang(offsite)
+    ready.set()
+    retention = asyncio.create_task(coordinator.keeper.run(ready))
+    await until(lambda: mount.waiting_calls and "s0" not in coordinator.snapshot_ids())
+    for number in range(3):
+        coordinator.snapshot(f"other{number}", START + (3 + number) * HOUR, policy="other")
+    coordinator.time_ms += 24 * HOUR
+    coordinator.keeper.wake()
+    await until(lambda: coordinator.snapshot_ids() == ["s1", "s2", "other2"])
+    retention.cancel()
+    await asyncio.wait([retention])
+
+
+async def test_retention_stays_due_until_all_repositories_are_pruned(tmp_path: Path) -> None:
+    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    offsite = await add_second_site(coordinator, tmp_path)
+    for location, is_due in ((coordinator.repository, True), (offsite, False)):
+        await coordinator.keeper.run_due_retention(RetentionRoute(coordinator.repository, location))
+        policy = (await coordinator.policies.find_policy("nightly")).value
+        assert policy.is_retention_due(coordinator.time_ms) is is_due
+
+
+async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount) -> None:
+    site = CopierFixture(tmp_path)
+    await site.backup(10)
+    site.known.stalls.timeout_s = TIMEOUT_S
+    mount.hang(site.there)
+    await site.copier.start_due_copies()
+    await asyncio.gather(*site.copier._tasks.values())
+    state = (await site.policy()).get_copy_state("offsite")
+    assert (state.failures, "has not answered" in state.last_error) == (1, True)
