@@ -1,0 +1,14 @@
+"""Recoveries: a database of a snapshot, or a part of one, is written into the running cluster.
+
+There are two engines with the same signature: `database.py` for a whole database, and `part.py` for classes and
+records.
+
+    async def recover_…(client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt)
+        -> RecoveryReport
+
+An engine is a client of the cluster with the rights of a daemon. It runs in a child process of the coordinator, never
+in a daemon. The coordinator checks the rights of the user, and pins the snapshot.
+
+An engine can be cancelled or killed at any point. Another attempt then runs the same request from the start, so an
+engine must accept what an earlier attempt has written.
+"""

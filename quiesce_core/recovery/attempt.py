@@ -1,0 +1,39 @@
+"""What an engine knows of the job that runs it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from quiesce.v1.recovery_pb2 import PartChanges
+
+
+@dataclass
+class RecoveryAttempt:
+    """One run of an engine. This class reports nothing and is never fenced. The coordinator's child overrides that.
+
+    Attributes:
+        job_id: the same in all attempts of a job. Empty in a dry run.
+        number: 1, and one more after each takeover.
+    """
+
+    job_id: str = ""
+    number: int = 1
+
+    def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
+        """Report the step, and its progress in records. It is cheap, and any thread may call it.
+
+        An attempt that reports no progress for some minutes is ended.
+        """
+
+    def report_changes(self, changes: PartChanges) -> None:
+        """Send changes of a dry run to the caller, at most 1 MiB at a time. Blocks while the caller does not read.
+
+        Only these messages may have values of records, because only callers with the right `read` get them.
+        """
+
+    async def check_ownership(self) -> None:
+        """Check that this attempt may still change the cluster. Call it before each change that clients can see.
+
+        Raises:
+            QuiesceError: the job has ended, or a later attempt has taken it over.
+        """
