@@ -404,6 +404,18 @@ class IndexNotMaintained(NotApplied, status=Status.FAILED_PRECONDITION):
     """Index `{index}` of type {type} cannot be queried: only its definition is stored."""
 
 
+class IndexNotInSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Index `{index}` cannot be queried in a snapshot, which has only the definitions of indexes. Query its class with
+    WHERE.
+    """
+
+
+class SnapshotReadOnly(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Database `{database}` is open in a snapshot, and a snapshot cannot be changed. `quiesce recover` brings its
+    records into the cluster.
+    """
+
+
 class RecordTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitCode.LIMIT):
     """The record has {size} bytes, and the limit is {limit} bytes. Split the record, or store large content outside the
     database.

@@ -18,11 +18,13 @@ from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, 
 class Catalog:
     """Classes, properties, record clusters and indexes of a database.
 
-    Names of classes and record clusters ignore case.
+    Names of classes and record clusters ignore case. `has_index_entries` is False for a snapshot, which has only the
+    definitions of indexes.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, *, has_index_entries: bool = True) -> None:
         self.database = database
+        self.has_index_entries = has_index_entries
         # The records that an open transaction has created, less those that it has deleted, by record cluster.
         self._count_changes: Counter[int] = Counter()
         self._subclass_cache: dict[str, frozenset[str]] = {}

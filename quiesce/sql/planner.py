@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Any, TypeAlias
 
+from quiesce.errors import IndexNotInSnapshot
 from quiesce.indexing import InvalidKeyValue, KeyField, check_usable, encode_key
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
@@ -161,7 +162,7 @@ def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
 
     Raises:
         UnknownClass, UnknownRecordCluster, UnknownIndex: the query names something that does not exist.
-        IndexNotBuilt, IndexNotMaintained: the query reads an index that cannot be used.
+        IndexNotBuilt, IndexNotMaintained, IndexNotInSnapshot: the query reads an index that cannot be used.
     """
     if select.target is None:
         return QueryPlan(select, EmptyRow())
@@ -186,6 +187,8 @@ def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -
             return ReadRecords(ids)
         case IndexTarget(name):
             index = catalog.get_index(name)
+            if not catalog.has_index_entries:
+                raise IndexNotInSnapshot(index=index.name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):
@@ -281,7 +284,7 @@ def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog
 def _plan_index_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> IndexLookup | None:
     """Return a lookup in the best index for the condition: unique indexes first, then those with more fields."""
     predicates = _extract_key_predicates(where)
-    if not predicates:
+    if not predicates or not catalog.has_index_entries:
         return None
     lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
     best: tuple[tuple[bool, int], IndexLookup] | None = None

@@ -1,0 +1,147 @@
+"""SQL on a database at a recovery point: queries without indexes, and no changes.
+
+`query_point_database` runs one query. `PointScriptSession` runs several statements with variables, as the console does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Any, NoReturn
+
+from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, SnapshotReadOnly
+from quiesce.records import RID, Record
+from quiesce.records.point_database import PageSummary, PointDatabase
+from quiesce.sql.catalog import Catalog
+from quiesce.sql.execution import CommandResult, WriteStatement, run_query
+from quiesce.sql.parser import parse_statement
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import Row
+from quiesce.sql.scripts import ScriptSession, ScriptStep
+from quiesce.sql.syntax import Select
+from quiesce.sql.variables import walk_syntax_tree
+from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
+
+
+def query_point_database(database: PointDatabase, statement: str | Select) -> Generator[Row]:
+    """Yield the rows of a SELECT. They are those that a cluster would return after a restore.
+
+    Raises:
+        SnapshotReadOnly: the statement changes something.
+        IndexNotInSnapshot: the target is an index.
+        DatabaseImporting: the database was being imported at the recovery point.
+        InvalidStatement, UnknownClass, StatementTooLarge, ...: as for a query on a cluster.
+    """
+    parsed = parse_statement(statement) if isinstance(statement, str) else statement
+    check_read_only(parsed, database.definition.name)
+    return run_query(PointView(database), parsed)
+
+
+def check_read_only(statement: object, database_name: str) -> None:
+    """Raise SnapshotReadOnly if a statement is a change, even one that would find no record."""
+    if any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement)):
+        raise SnapshotReadOnly(database=database_name)
+
+
+def build_visible_definition(database: PointDatabase) -> Database:
+    """Return the definition as clients saw it: without the record clusters that a merge was filling.
+
+    Raises:
+        DatabaseImporting: the whole database was being imported.
+    """
+    stored = database.definition
+    if stored.state == DATABASE_STATE_IMPORTING:
+        raise DatabaseImporting(database=stored.name)
+    visible = Database()
+    visible.CopyFrom(stored)
+    visible.ClearField("allocation")
+    del visible.clusters[:]
+    visible.clusters.extend(cluster for cluster in stored.clusters if not cluster.importing)
+    return visible
+
+
+class PointScriptSession(ScriptSession):
+    """A script session on a database at a recovery point."""
+
+    def __init__(self, database: PointDatabase) -> None:
+        super().__init__(PointView(database))
+        self._database_name = database.definition.name
+
+    def execute(self, step: ScriptStep) -> CommandResult:
+        """Run a statement. Raises SnapshotReadOnly for a change, also inside a transaction."""
+        check_read_only(step, self._database_name)
+        return super().execute(step)
+
+
+class PointView:
+    """A database at a recovery point. It has only one state, so it is both `DatabaseAccess` and `DatabaseView`."""
+
+    def __init__(self, database: PointDatabase) -> None:
+        self._database = database
+        self.catalog = Catalog(build_visible_definition(database), has_index_entries=False)
+        self._cluster_ids = {cluster.id for cluster in self.catalog.database.clusters}
+
+    # --- DatabaseView
+
+    def scan(
+        self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
+    ) -> Iterator[list[Record]]:
+        """Yield records as described in DatabaseView.scan. With a limit, only the pages that it needs are read."""
+        cluster_ids = self._cluster_ids
+        if class_name is not None:
+            cluster_ids = set(self.catalog.list_cluster_ids(class_name))
+        elif cluster is not None:
+            cluster_ids = cluster_ids & {cluster}
+        pages = _limit_pages((page for page in self._database.list_pages() if page.cluster in cluster_ids), limit)
+        count = 0
+        for batch in self._database.read_pages(pages):
+            yield list(map(Record.from_proto, batch[: limit - count] if limit else batch))
+            count += len(batch)
+            if limit and count >= limit:
+                return
+
+    def get(self, rids: Sequence[RID]) -> list[Record]:
+        """Return records as described in DatabaseView.get."""
+        ids = [rid for rid in rids if rid.cluster in self._cluster_ids]
+        return list(map(Record.from_proto, self._database.get_records(ids))) if ids else []
+
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
+        """Raise IndexNotInSnapshot. The planner never chooses an index here."""
+        self.scan_index(index)
+
+    def scan_index(self, index: str) -> NoReturn:
+        """Raise IndexNotInSnapshot."""
+        raise IndexNotInSnapshot(index=index)
+
+    # --- DatabaseAccess
+
+    def open_view(self) -> contextlib.nullcontext[PointView]:
+        """Provide the only state."""
+        return contextlib.nullcontext(self)
+
+    def write_records(self, writes: Sequence[RecordWrite]) -> NoReturn:  # noqa: ARG002
+        """Raise SnapshotReadOnly."""
+        raise SnapshotReadOnly(database=self.catalog.name)
+
+    def alter_schema(self, changes: Sequence[SchemaChange]) -> NoReturn:  # noqa: ARG002
+        """Raise SnapshotReadOnly."""
+        raise SnapshotReadOnly(database=self.catalog.name)
+
+    def fetch_database_id(self) -> int:
+        """Return the id that the database had at the recovery point."""
+        return self.catalog.database.id
+
+    def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
+        """Return False, because the state never ends."""
+        return False
+
+
+def _limit_pages(pages: Iterable[PageSummary], limit: int) -> list[PageSummary]:
+    """Return the first pages that have `limit` records together. 0: all pages."""
+    selected, count = [], 0
+    for page in pages:
+        if limit and count >= limit:
+            break
+        selected.append(page)
+        count += page.records
+    return selected
