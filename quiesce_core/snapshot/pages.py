@@ -25,6 +25,8 @@ from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
 from quiesce.v1.database_pb2 import Database, DatabaseState, IdAllocation
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, MAX_SEGMENT_BYTES, MalformedObject, decompress_frame
 
+# A page is an aligned range of this many positions in one record cluster.
+PAGE_POSITIONS = 1024
 # A segment ends before the record that would make it longer than this.
 SEGMENT_BYTES = 4 << 20
 _MAGIC = b"QSG\x01"

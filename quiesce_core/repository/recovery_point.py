@@ -1,0 +1,358 @@
+"""The one reader of snapshots. Restore, verify, export, queries, diff and recover all use it. It needs no cluster.
+
+`RecoveryPoint.open_database` returns a database, which lists its pages, reads many of them, or gets single records.
+Each segment is compared with its digest and its checksum before anything of it is returned.
+"""
+
+from __future__ import annotations
+
+import struct
+import threading
+from bisect import bisect_left
+from collections import Counter, OrderedDict
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import groupby
+from typing import NamedTuple, Protocol
+
+from quiesce.errors import DamagedObject, UnknownDatabase
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.record_pb2 import Record, ScanResponse
+from quiesce_core._native import segment_checksum, segment_rows
+from quiesce_core.repository import storage
+from quiesce_core.repository.pack_reads import PackFetcher
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.checksums import digest_tallies, tally_table
+from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import (
+    DATABASE_PAGE,
+    MAX_PAGE_BYTES,
+    OWNER_PAGE_BITS,
+    PAGE_POSITIONS,
+    KeyOwner,
+    PageTable,
+    SegmentRow,
+    compute_table_content_id,
+    decode_database_page,
+    decode_key_owners,
+    get_id_allocation,
+    parse_record_count,
+)
+
+# The memory for the segments that `get_records` has read, for each recovery point.
+CACHE_BYTES = 32 << 20
+# The memory for a cached record, besides its bytes.
+_CACHED_RECORD_BYTES = 128
+# Native code returns records as a node stores them: docs/formats/node-directory.md. A key ends with the position.
+_POSITION = struct.Struct(">Q")
+_HEADER = struct.Struct(">IB")
+StoredRecords = list[tuple[bytes, bytes]]
+
+
+class PageSummary(NamedTuple):
+    """A page with records: those at the positions from `page * PAGE_POSITIONS` on, in one record cluster.
+
+    Two pages at the same place have the same `digest` if their records are equal, including the versions.
+    """
+
+    cluster: int
+    page: int
+    digest: bytes
+    records: int
+
+
+class PointDatabase(Protocol):
+    """One database at a recovery point. Several threads may use it at the same time.
+
+    The methods that read raise DamagedObject, or RepositoryUnusable if the storage fails.
+    """
+
+    @property
+    def definition(self) -> Database:
+        """The schema, with the id, the record counts, the next positions and the id allocation. Do not change it."""
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return the pages that have records, in the order of their record ids."""
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+        """Yield the records of pages from `list_pages`, in the given order. It reads ahead, in bounded memory.
+
+        A page can have gigabytes, so one page may come in several lists, each of about 4 MiB or one record.
+        No list is empty, and no list has records of two pages.
+        """
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
+        """Return the records with these record clusters and positions, in the given order. Missing ones are left out.
+
+        It reads only their pages, in parallel, and keeps the latest pages in a bounded cache.
+        """
+
+
+class Segment(NamedTuple):
+    """A checked segment: its row in the page table, its bytes in the pack, and its bytes after decompression."""
+
+    row: SegmentRow
+    frame: bytes
+    raw: bytes
+
+
+class RecoveryPoint:
+    """A state that can be restored: one snapshot. Several threads may use it at the same time.
+
+    The caller pins the snapshot while it reads: see `pin_while_reading`.
+
+    Raises:
+        DamagedObject: the page table is missing or was changed, or does not match the manifest.
+    """
+
+    def __init__(self, repository: Repository, manifest: Manifest) -> None:
+        self.repository = repository
+        self.manifest = manifest
+        self.table = read_checked_table(repository, manifest)
+        self._fetcher = PackFetcher(repository, manifest, self.table)
+        self._cache = _SegmentCache()
+
+    @property
+    def bytes_read(self) -> int:
+        """The number of bytes that were fetched from packs so far."""
+        return self._fetcher.bytes_read
+
+    def open_database(self, name: str) -> SnapshotDatabase:
+        """Read the definition of a database.
+
+        Raises:
+            UnknownDatabase: the snapshot has no such database.
+            DamagedObject: the definition is missing or was changed.
+        """
+        return SnapshotDatabase(self, name, self._cache)
+
+    def list_rows(self, name: str) -> list[SegmentRow]:
+        """Return the rows of a database in the page table. Raises UnknownDatabase."""
+        number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
+        if number is None:
+            raise UnknownDatabase(database=name)
+        start, end = (bisect_left(self.table.rows, n, key=lambda row: row.database) for n in (number, number + 1))
+        return self.table.rows[start:end]
+
+    def read_segments(self, rows: Iterable[SegmentRow]) -> Iterator[Segment]:
+        """Yield the segments of rows of the page table, in the given order. It reads ahead, in bounded memory.
+
+        Raises:
+            DamagedObject: a pack is missing, or a segment does not match its row.
+        """
+        with closing(self._fetcher.fetch_frames(rows)) as frames:
+            for row, frame in frames:
+                yield self._check_segment(row, frame)
+
+    def read_whole_packs(self) -> Iterator[Segment]:
+        """Yield all segments, pack by pack. Raises DamagedObject if any byte of a pack was changed, even if unused."""
+        with closing(self._fetcher.fetch_whole_packs()) as frames:
+            for row, frame in frames:
+                yield self._check_segment(row, frame)
+
+    def _check_segment(self, row: SegmentRow, frame: bytes) -> Segment:
+        try:
+            raw = decompress(frame, row.raw_length)
+            if compute_digest(raw) != row.digest:
+                raise MalformedObject("the segment does not fit its digest")
+            if row.cluster != DATABASE_PAGE and (record_count := parse_record_count(raw)) != row.records:
+                raise MalformedObject(f"the segment holds {record_count} records, not {row.records}")
+            checksum = segment_checksum(row.page, raw) if row.checksum else b""
+        except ValueError as error:
+            raise self.build_segment_error(row, error) from error
+        if checksum != row.checksum:
+            detail = f"the records of page {row.page} in record cluster {row.cluster} do not fit their checksum"
+            raise self.build_table_error(detail)
+        return Segment(row, frame, raw)
+
+    def decode_key_owners(self, segment: Segment) -> list[KeyOwner]:
+        """Return the content of an owner page. Raises DamagedObject."""
+        try:
+            return decode_key_owners(segment.raw)
+        except MalformedObject as error:
+            raise self.build_segment_error(segment.row, error) from error
+
+    def decode_records(self, segment: Segment, key_prefix: bytes = b"") -> StoredRecords:
+        """Return the records of a segment as a node stores them. Each key is `key_prefix` and the position.
+
+        Raises:
+            DamagedObject: the segment is malformed.
+        """
+        try:
+            return segment_rows(key_prefix, segment.row.page, segment.raw)
+        except ValueError as error:
+            raise self.build_segment_error(segment.row, error) from error
+
+    def build_segment_error(self, row: SegmentRow, detail: object) -> DamagedObject:
+        """Return the error for a damaged segment. It names the pack."""
+        pack_name = self._fetcher.get_pack_name(row.pack)
+        return self.repository.build_damage_error(pack_name, f"at byte {row.offset}: {detail}")
+
+    def build_table_error(self, detail: str) -> DamagedObject:
+        """Return the error for a page table that does not fit its segments."""
+        return self.repository.build_damage_error(storage.format_table_name(self.manifest.table.digest), detail)
+
+    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:
+        """Yield a database as `AsyncClient.scan_packed` does, for an export. It blocks the event loop while it reads.
+
+        Raises what `open_database` and `read_segments` raise.
+        """
+        opened, index = self.open_database(database), self.manifest.log_position.index
+        first_response = ScanResponse(index=index, database=opened.definition)
+        first_response.database.ClearField("allocation")
+        yield first_response.SerializeToString()
+        for records in opened.read_pages(opened.list_pages()):
+            yield ScanResponse(index=index, records=records).SerializeToString()
+
+
+class SnapshotDatabase:
+    """The `PointDatabase` in a repository. It also offers the owners of DICTIONARY keys."""
+
+    def __init__(self, point: RecoveryPoint, name: str, cache: _SegmentCache) -> None:
+        self._point = point
+        self._cache = cache
+        self._rows_by_page = {
+            page: list(rows) for page, rows in groupby(point.list_rows(name), key=lambda row: (row.cluster, row.page))
+        }
+        self._pages = [
+            PageSummary(cluster, page, _compute_page_digest(rows), sum(row.records for row in rows))
+            for (cluster, page), rows in self._rows_by_page.items()
+            if cluster != DATABASE_PAGE
+        ]
+        self.definition = self._read_definition(name)
+        self.definition.id = next(database.id for database in point.table.databases if database.name == name)
+        if not self.definition.HasField("allocation"):
+            self.definition.allocation.CopyFrom(get_id_allocation(self.definition))
+        clusters = {cluster.id: cluster for cluster in self.definition.clusters}
+        for page in self._pages:
+            if page.cluster not in clusters:
+                detail = f"it has records in record cluster {page.cluster}, which database {name} lacks"
+                raise point.build_table_error(detail)
+            clusters[page.cluster].records += page.records
+
+    def _read_definition(self, name: str) -> Database:
+        rows = self._rows_by_page.get((DATABASE_PAGE, 0))
+        if not rows:
+            raise self._point.build_table_error(f"it has no page for database {name}")
+        if (length := sum(row.raw_length for row in rows)) > MAX_PAGE_BYTES:
+            detail = f"the page of database {name} has {length} bytes, and the limit is {MAX_PAGE_BYTES}"
+            raise self._point.build_table_error(detail)
+        try:
+            definition = decode_database_page(b"".join(segment.raw for segment in self._point.read_segments(rows)))
+        except MalformedObject as error:
+            raise self._point.build_segment_error(rows[0], error) from error
+        if definition.name != name:
+            raise self._point.build_table_error(f"the page of database {name} is that of {definition.name}")
+        return definition
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return the pages that have records, in the order of their record ids."""
+        return self._pages
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+        """Yield the records of pages, one list for each segment. `PointDatabase.read_pages` has the details."""
+        rows = (row for page in pages for row in self._rows_by_page.get((page.cluster, page.page), ()))
+        for segment in self._point.read_segments(rows):
+            cluster = segment.row.cluster
+            yield [_build_record(cluster, key, value) for key, value in self._point.decode_records(segment)]
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
+        """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
+        places = [(cluster, _POSITION.pack(position)) for cluster, position in ids if min(cluster, position) >= 0]
+        keys_by_page: dict[tuple[int, int], list[bytes]] = {}
+        for cluster, key in places:
+            keys_by_page.setdefault((cluster, int.from_bytes(key) // PAGE_POSITIONS), []).append(key)
+        rows = [row for page in sorted(keys_by_page) for row in self._rows_by_page.get(page, ())]
+        values: dict[tuple[int, bytes], bytes] = {}
+        for row, stored in self._read_through_cache(rows):
+            keys = keys_by_page[row.cluster, row.page]
+            values.update(((row.cluster, key), stored[key]) for key in keys if key in stored)
+        return [_build_record(*place, values[place]) for place in places if place in values]
+
+    def _read_through_cache(self, rows: Iterable[SegmentRow]) -> Iterator[tuple[SegmentRow, dict[bytes, bytes]]]:
+        """Yield each row with its stored records by key, in any order."""
+        missing_rows = []
+        for row in rows:
+            if (stored := self._cache.get(row)) is None:
+                missing_rows.append(row)
+            else:
+                yield row, stored
+        for segment in self._point.read_segments(missing_rows):
+            stored = dict(self._point.decode_records(segment))
+            self._cache.add(segment.row, stored)
+            yield segment.row, stored
+
+    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
+        """Yield the owner pages of a DICTIONARY index: the keys that do not belong to the last record that has them."""
+        rows = (
+            row
+            for (cluster, page), page_rows in self._rows_by_page.items()
+            if cluster == DATABASE_PAGE and page and page >> OWNER_PAGE_BITS == index_id
+            for row in page_rows
+        )
+        return map(self._point.decode_key_owners, self._point.read_segments(rows))
+
+
+def _compute_page_digest(rows: Sequence[SegmentRow]) -> bytes:
+    return rows[0].digest if len(rows) == 1 else compute_digest(b"".join(row.digest for row in rows))
+
+
+def _build_record(cluster: int, key: bytes, value: bytes) -> Record:
+    version, kind = _HEADER.unpack_from(value)
+    return Record(cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[_HEADER.size :])
+
+
+class _SegmentCache:
+    """The stored records of the segments that were used last, up to CACHE_BYTES."""
+
+    def __init__(self) -> None:
+        self._segments: OrderedDict[SegmentRow, dict[bytes, bytes]] = OrderedDict()
+        self._bytes = 0
+        self._lock = threading.Lock()
+
+    def get(self, row: SegmentRow) -> dict[bytes, bytes] | None:
+        with self._lock:
+            if row in self._segments:
+                self._segments.move_to_end(row)
+            return self._segments.get(row)
+
+    def add(self, row: SegmentRow, stored: dict[bytes, bytes]) -> None:
+        with self._lock:
+            if row not in self._segments:
+                self._segments[row] = stored
+                self._bytes += self._estimate_bytes(row)
+            while self._bytes > CACHE_BYTES:
+                self._bytes -= self._estimate_bytes(self._segments.popitem(last=False)[0])
+
+    @staticmethod
+    def _estimate_bytes(row: SegmentRow) -> int:
+        return row.raw_length + row.records * _CACHED_RECORD_BYTES
+
+
+def read_checked_table(repository: Repository, manifest: Manifest) -> PageTable:
+    """Return the page table of a snapshot, after comparing it with the manifest.
+
+    Raises:
+        DamagedObject: the table is missing or was changed, or does not match the manifest.
+    """
+    table = repository.read_table(manifest)
+    name = storage.format_table_name(manifest.table.digest)
+    if compute_table_content_id(table) != manifest.content_id:
+        raise repository.build_damage_error(name, f"its pages do not make the content id {manifest.content_id}")
+    if {pack.digest for pack in manifest.packs} != {pack.hex() for pack in table.packs}:
+        raise repository.build_damage_error(name, "it lists other packs than the manifest")
+    if [(database.name, database.id) for database in table.databases] != [
+        (database.name, database.id) for database in manifest.databases
+    ]:
+        raise repository.build_damage_error(name, "it lists other databases than the manifest")
+    record_counts: Counter[int] = Counter()
+    for row in table.rows:
+        record_counts[row.database] += row.records
+    if [record_counts[number] for number in range(len(table.databases))] != [
+        database.records for database in manifest.databases
+    ]:
+        raise repository.build_damage_error(name, "it counts other records than the manifest")
+    if manifest.records_checksum and digest_tallies(tally_table(table)) != manifest.records_checksum:
+        raise repository.build_damage_error(name, f"its pages do not make the checksum {manifest.records_checksum}")
+    return table
