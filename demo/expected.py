@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from demo.journal import Acknowledged
-from nodes.store.schema import DatabaseSchema
 from quiesce.indexing import build_index_entries
 from quiesce.rpc import open_channel
 from quiesce.rpc.credentials import build_auth_metadata, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce_core.schema.bodies import validate_and_read_class
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 Place = tuple[int, int]
 

@@ -342,7 +342,13 @@ class RunningNode:
             compactor=self._compactor,
         )
         records = RecordsService(
-            self._calls, reads, proposals, self._read_executor, latencies, scan_stall_s=config.scan_stall
+            self._calls,
+            reads,
+            proposals,
+            self._read_executor,
+            latencies,
+            scan_stall_s=config.scan_stall,
+            authorizer=server.authorizer,
         )
         self._admission = server.create_admission_control(
             max_calls=config.max_requests,

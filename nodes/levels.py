@@ -21,6 +21,8 @@ CHECKSUMS_LEVEL = 3
 UNICODE_LEVEL = 3
 # From this level on, the new records of a write may have temporary ids.
 TEMPORARY_IDS_LEVEL = 3
+# From this level on, a write can put a record back under its old id, and stores keep the highest versions.
+PUT_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,

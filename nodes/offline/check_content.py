@@ -20,13 +20,13 @@ from nodes.store.case_folding_repair import has_unicode_16_letters, needs_rebuil
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Engine
 from nodes.store.keys import ENTRY_RID, get_prefix_end
 from nodes.store.metadata import StoreState
-from nodes.store.schema import ClassPlan, DatabaseSchema
 from quiesce.errors import QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.peer_pb2 import Outcome, RebuildProgress
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import record_hash
+from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 
 _INDEX_KEY_PREFIX = struct.Struct(">II")
@@ -105,6 +105,8 @@ class ContentCheck:
             meta.counters[keys.parse_counters_key(key)] = next_position, count
         elif kind == keys.CHECKSUM_PREFIX:
             meta.checksums[keys.parse_counters_key(key)] = value
+        elif kind == keys.HIGHEST_VERSION_PREFIX:
+            keys.unpack_value(keys.VERSION_VALUE, value)
         elif kind == keys.ALLOCATION_PREFIX:
             (database,) = keys.DATABASE.unpack(key[1:])
             cluster, index = keys.unpack_value(keys.ALLOCATION_VALUE, value)

@@ -15,7 +15,7 @@ import structlog
 
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, build_outcome_error, get_remaining_timeout_s
 from nodes.service.validation import validate_get_request
-from nodes.service.writes import WriteHandler, may_use_reserve
+from nodes.service.writes import WriteHandler, has_put, may_use_reserve
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
 from quiesce.errors import (
@@ -136,8 +136,12 @@ class BatchExecutor:
             yield self._execute_group("get", gets, self._execute_gets, limit_bytes, context)
 
     def _is_small_write(self, request: WriteRequest) -> bool:
-        """Return whether a write can share a log entry. Others may need a thread to check them."""
-        return request.ByteSize() <= _SMALL_WRITE_BYTES and self._writes.find_schema_for_key_check(request) is None
+        """Return whether a write can share a log entry. Others may need a thread to check them, or another right."""
+        return (
+            request.ByteSize() <= _SMALL_WRITE_BYTES
+            and not has_put(request)
+            and self._writes.find_schema_for_key_check(request) is None
+        )
 
     async def _execute_group(
         self,

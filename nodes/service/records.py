@@ -36,7 +36,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
-from quiesce_core.server.access import CALLER
+from quiesce_core.server.access import CALLER, Authorizer
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
@@ -69,6 +69,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         latencies: ClientLatencies,
         *,
         scan_stall_s: float,
+        authorizer: Authorizer | None = None,
     ) -> None:
         self._calls = calls
         self._proposals = proposals
@@ -76,7 +77,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, stall_s=scan_stall_s)
         self._large_slots = LargeResponseSlots(calls)
-        self.writes = WriteHandler(calls, reads, proposals, threads)
+        self.writes = WriteHandler(calls, reads, proposals, threads, authorizer)
         self._batch_executor = BatchExecutor(
             calls, reads, proposals, latencies, writes=self.writes, get=self.Get, lookup=self.Lookup
         )

@@ -33,7 +33,6 @@ from nodes.service.serving import GateState, ServingGate
 from nodes.state import ReplicatedState
 from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
-from nodes.store.schema import DatabaseSchema
 from quiesce import errors
 from quiesce.errors import (
     DamagedStore,
@@ -52,6 +51,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Account
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, hash_token
 from quiesce_core.server.calls import Context

@@ -15,9 +15,7 @@ import msgspec
 from msgspec import UNSET
 
 from nodes.state.commands import encode_rejecting_unknown_fields
-from nodes.state.writes import KEY_OVERHEAD_BYTES, MAX_INDEX_KEY_BYTES
 from nodes.store import StoreView
-from nodes.store.schema import ClassPlan, DatabaseSchema
 from quiesce.errors import (
     BatchTooLarge,
     InvalidDocument,
@@ -41,6 +39,7 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.record_pb2 import Operation, RecordKind, WriteRequest
 from quiesce_core._native import created_sizes
+from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, MAX_INDEX_KEY_BYTES, ClassPlan, DatabaseSchema
 
 _KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
 # The preserved sections that an export interprets. It copies the others.
@@ -217,6 +216,10 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             if operation.fill.kind not in _KINDS:
                 raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
             return list(map(len, operation.fill.bodies))
+        case "put":
+            # The state machine checks the kind.
+            validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
+            return (len(operation.put.body),)
         case _:
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
 
@@ -349,6 +352,9 @@ def _get_changed_documents(schema: DatabaseSchema, operation: Operation) -> tupl
             return plan, (create.body,)
         case "update":
             return schema.get_cluster_plan(operation.update.cluster), (operation.update.body, _EMPTY_DOCUMENT)
+        case "put":
+            old_bodies = (_EMPTY_DOCUMENT,) if operation.put.expected_version else ()
+            return schema.get_cluster_plan(operation.put.cluster), (operation.put.body, *old_bodies)
         case "delete":
             return schema.get_cluster_plan(operation.delete.cluster), (_EMPTY_DOCUMENT,)
         case "fill" if operation.fill.kind == _DOCUMENT:

@@ -5,16 +5,28 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Executor
 
-from nodes.levels import TEMPORARY_IDS_LEVEL
+from nodes.levels import PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
 from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
-from nodes.store.schema import DatabaseSchema
+from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import WriteRequest, WriteResponse
+from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context
 
 _MAX_RESERVE_WRITE_BYTES = 256 << 10
+# The tag of the field `put`, without its length.
+_PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]
+
+
+def has_put(request: WriteRequest) -> bool:
+    """Return whether a write puts records back. Such a write needs `WriteHandler.execute`, which checks its right."""
+    # The search is much faster than the loop over the operations.
+    return _PUT_TAG in request.SerializeToString() and any(
+        operation.HasField("put") for operation in request.operations
+    )
 
 
 def may_use_reserve(request: WriteRequest) -> bool:
@@ -28,11 +40,19 @@ def may_use_reserve(request: WriteRequest) -> bool:
 class WriteHandler:
     """The checks that every write must pass before it gets into the log."""
 
-    def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, threads: Executor) -> None:
+    def __init__(
+        self,
+        calls: ClientCalls,
+        reads: ViewProvider,
+        proposals: Proposer,
+        threads: Executor,
+        authorizer: Authorizer | None = None,
+    ) -> None:
         self._calls = calls
         self._reads = reads
         self._proposals = proposals
         self._threads = threads
+        self._put_access = MethodAccess(authorizer, "/quiesce.v1.Records/Put", RIGHT_RESTORE)
 
     def admit_call(self, context: Context) -> None:
         """Check a call with writes. This does not need its message, which may be large.
@@ -59,7 +79,19 @@ class WriteHandler:
         return schema if needs_check else None
 
     async def execute(self, request: WriteRequest, context: Context) -> WriteResponse:
-        """Check one write of an admitted call, propose it, and return its result."""
+        """Check one write of an admitted call, propose it, and return its result.
+
+        Raises:
+            NotAllowed, LevelTooLow: it puts records back, and the caller or the cluster may not do that.
+        """
+        if not has_put(request):
+            return await self._propose_write(request, context)
+        self._put_access.authorize_request(request, context)
+        self._proposals.check_level(Command(level=PUT_LEVEL))
+        response: WriteResponse = await self._put_access.wrap_with_audit(self._propose_write)(request, context)
+        return response
+
+    async def _propose_write(self, request: WriteRequest, context: Context) -> WriteResponse:
         encoded = self.validate_and_encode(request)
         timeout_s = get_remaining_timeout_s(context)
         if (schema := self.find_schema_for_key_check(request)) is not None:

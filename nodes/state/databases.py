@@ -8,7 +8,6 @@ from __future__ import annotations
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import (
     DatabaseExists,
     DatabaseImporting,
@@ -35,6 +34,7 @@ from quiesce_core.schema.changes import (
     check_definition_size,
     measure_definition_bytes,
 )
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
@@ -115,6 +115,7 @@ def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
     pending.deleted_ranges.extend((family, begin, end) for family in (RECORDS, INDEXES, PAGES))
     pending.deleted_ranges.append((META, *keys.get_counters_range(schema.id)))
     pending.deleted_ranges.append((META, *keys.get_checksums_range(schema.id)))
+    pending.deleted_ranges.append((META, *keys.get_highest_versions_range(schema.id)))
     pending.put(META, keys.allocation_key(schema.id), None)
     for key in [key for key in pending.counters if key[0] == schema.id]:
         del pending.counters[key]

@@ -96,6 +96,11 @@ class PendingChanges:
         self.counters[database_id, cluster] = counter
         self.put(META, keys.counters_key(database_id, cluster), keys.COUNTERS_VALUE.pack(*counter))
 
+    def get_highest_version(self, database_id: int, cluster: int) -> int:
+        """Return the highest version that a write has seen in a record cluster. A new record has version 1."""
+        value = self.get(META, keys.highest_version_key(database_id, cluster))
+        return 1 if value is None else keys.unpack_value(keys.VERSION_VALUE, value)[0]
+
     def compute_updated_checksums(self, records: Changes, previous: Changes, start_key: bytes) -> Changes:
         """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`.
 

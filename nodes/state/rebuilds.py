@@ -21,9 +21,9 @@ from nodes.store.case_folding_repair import (
 )
 from nodes.store.engine import INDEXES, META, RECORDS, Engine
 from nodes.store.index_entries import build_duplicate_key_error
-from nodes.store.schema import DatabaseSchema
 from quiesce.indexing import IndexPlan, is_updated_by_writes, plan_index
 from quiesce.v1.peer_pb2 import BuildIndex, RebuildProgress
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 
 def begin_index_rebuilds(working: WorkingState) -> None:

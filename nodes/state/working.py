@@ -17,12 +17,12 @@ from nodes.state.sessions import Sessions
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from nodes.store.metadata import StoreState, encode_database, get_store_format
-from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 
 class WorkingState:
@@ -192,7 +192,7 @@ class WriteSet:
     value.
     """
 
-    __slots__ = ("_checksummed_from", "_previous", "counters", "indexes", "pages", "pending", "records")
+    __slots__ = ("_checksummed_from", "_previous", "counters", "indexes", "meta", "pages", "pending", "records")
 
     def __init__(self, pending: PendingChanges, checksummed_from: bytes | None) -> None:
         self.pending = pending
@@ -202,6 +202,7 @@ class WriteSet:
         self.records: Changes = {}
         self.indexes: Changes = {}
         self.pages: Changes = {}
+        self.meta: Changes = {}
         self.counters: dict[tuple[int, int], tuple[int, int]] = {}
 
     def get_record(self, key: bytes) -> bytes | None:
@@ -237,8 +238,9 @@ class WriteSet:
         """Merge the changes into the pending ones."""
         pending = self.pending
         # Every step that can fail must come before the first change.
-        start_key = self._checksummed_from
-        meta = {} if start_key is None else pending.compute_updated_checksums(self.records, self._previous, start_key)
+        start_key, meta = self._checksummed_from, self.meta
+        if start_key is not None:
+            meta.update(pending.compute_updated_checksums(self.records, self._previous, start_key))
         for cluster_key, counter in self.counters.items():
             meta[keys.counters_key(*cluster_key)] = keys.COUNTERS_VALUE.pack(*counter)
         pending.counters.update(self.counters)

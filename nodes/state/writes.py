@@ -1,4 +1,4 @@
-"""Applies one write request: a batch of creates, updates and deletes, or a part of an import. All or none.
+"""Applies one write request: a batch of creates, updates, deletes and puts, or a part of an import. All or none.
 
 Index keys are compared before and after the whole request. So records may swap unique keys. If a delete frees a key,
 another record can get it in the same request, in any order.
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from nodes.levels import PUT_LEVEL
 from nodes.state.pending import Changes
 from nodes.state.rebuilds import compute_entry_corrections
 from nodes.state.working import WriteSet
@@ -19,7 +20,6 @@ from nodes.store.case_folding_repair import has_unicode_16_letters
 from nodes.store.engine import INDEXES
 from nodes.store.index_entries import build_duplicate_key_error, parse_lookup_key
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
-from nodes.store.schema import ClassPlan, DatabaseSchema
 from quiesce.errors import (
     BatchTooLarge,
     DatabaseImporting,
@@ -45,6 +45,7 @@ from quiesce.v1.record_pb2 import (
     Expect,
     Fill,
     Operation,
+    Put,
     RecordKind,
     Update,
     WriteRequest,
@@ -53,14 +54,10 @@ from quiesce.v1.record_pb2 import (
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
+from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, MAX_INDEX_KEY_BYTES, ClassPlan, DatabaseSchema
 
 # An index, its new keys, and the record id of each key.
 _AddedKeys = tuple[IndexPlan, list[bytes], list[bytes]]
-# Maximum size of the index keys that one request removes and adds. A small body may have many keys in a composite
-# index, or in many indexes.
-MAX_INDEX_KEY_BYTES = 64 << 20
-# Added to the length of each key, because even a short key takes about 10 µs.
-KEY_OVERHEAD_BYTES = 64
 # From this level on, a document with an invalid reserved key is refused: see docs/decisions/0094.
 RESERVED_KEYS_LEVEL = 3
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -91,6 +88,8 @@ def apply_write_request(
         writer.assign_final_ids(request)
         for operation in request.operations:
             writer.apply(operation)
+        if level >= PUT_LEVEL:
+            writer.store_highest_versions()
         if schema.message.indexes:
             if schema.ci_indexes:
                 for plan, suspect_keys in writer.indexes.find_keys_needing_correction():
@@ -114,6 +113,8 @@ class _WriteApplier:
         self.level = level
         # The ids of the new records by their temporary ids.
         self.final_ids: dict[str, RID] = {}
+        # The highest version that this request has written or deleted, by record cluster.
+        self.highest_versions: dict[int, int] = {}
         self.check_body = validate_strictly_and_read_class if level >= RESERVED_KEYS_LEVEL else validate_and_read_class
 
     def try_native_creates(self, request: WriteRequest, encoded: bytes) -> bool:
@@ -181,33 +182,59 @@ class _WriteApplier:
             self.check_precondition(operation.expect)
         elif kind == "fill":
             self.bulk_load_records(operation.fill)
+        elif kind == "put":
+            self.put_record(operation.put)
         else:
             raise InvalidRequest(detail="an operation is empty")
 
     def create_record(self, create: Create) -> None:
-        schema, write_set = self.schema, self.write_set
-        body, kind = self._resolve_links(create.body, create.kind), create.kind
-        if schema.importing:
-            raise DatabaseImporting(database=schema.name)
-        if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
-            raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
+        body = self._resolve_links(create.body, create.kind)
         cluster, plan = self._select_record_cluster(create)
-        if cluster in schema.engine_clusters:
-            schema.check_cluster_exportable(cluster)
-        position, count = write_set.get_counter(schema.id, cluster)
+        position, count = self.write_set.get_counter(self.schema.id, cluster)
         if create.HasField("position") and create.position != position:
             raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
-        self.response.written.add(cluster=cluster, position=position, version=1, kind=kind)
+        self._insert_record(plan, cluster, position, 1, create.kind, body)
+        self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
+
+    def put_record(self, put: Put) -> None:
+        """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
+        schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
+        if put.database_id != schema.id:
+            raise InvalidRequest(detail=f"database `{schema.name}` has the id {schema.id} now, not {put.database_id}")
+        if put.expected_version:
+            self.update_record(
+                Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
+            )
+            return
+        _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
+        rid = format_rid(cluster, position)
+        next_position, count = write_set.get_counter(schema.id, cluster)
+        if position >= next_position:
+            raise InvalidRequest(detail=f"record {rid} cannot be put back, because no record has had this id")
+        if (value := write_set.get_record(RECORD.pack(schema.id, cluster, position))) is not None:
+            raise StaleVersion(rid=rid, actual=split_record(value)[0], expected=0)
+        version = max(put.min_version, write_set.pending.get_highest_version(schema.id, cluster) + 1)
+        if version > keys.MAX_VERSION:
+            raise InvalidRequest(detail=f"record {rid} has reached the highest version number")
+        self._insert_record(plan, cluster, position, version, put.kind, put.body)
+        write_set.counters[schema.id, cluster] = (next_position, count + 1)
+        self._note_version(cluster, version)
+
+    def _insert_record(
+        self, plan: ClassPlan | None, cluster: int, position: int, version: int, kind: RecordKind.ValueType, body: bytes
+    ) -> None:
+        """Check and store a record whose position is free. The caller counts it."""
+        self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
             _, values = plan.read_fields(body)
             check_constraints(plan.constraints, values, plan.field_positions)
             if plan.indexes:
                 self._update_index_entries(plan, cluster, position, None, values, location)
-        write_set.records[RECORD.pack(schema.id, cluster, position)] = RECORD_HEADER.pack(1, kind) + body
-        write_set.counters[schema.id, cluster] = (position + 1, count + 1)
+        key = RECORD.pack(self.schema.id, cluster, position)
+        self.write_set.records[key] = RECORD_HEADER.pack(version, kind) + body
         self._mark_page_changed(cluster, position)
 
     def bulk_load_records(self, bulk_load: Fill) -> None:
@@ -289,6 +316,7 @@ class _WriteApplier:
             )
         self.write_set.records[key] = RECORD_HEADER.pack(version + 1, kind) + body
         self._mark_page_changed(cluster, position)
+        self._note_version(cluster, version + 1)
         self.response.written.add(cluster=cluster, position=position, version=version + 1, kind=kind)
 
     def delete_record(self, delete: Delete) -> None:
@@ -303,7 +331,23 @@ class _WriteApplier:
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
         self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
         self._mark_page_changed(cluster, position)
+        self._note_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+
+    def _note_version(self, cluster: int, version: int) -> None:
+        if version > self.highest_versions.get(cluster, 1):
+            self.highest_versions[cluster] = version
+
+    def store_highest_versions(self) -> None:
+        """Raise the highest version of each record cluster, for `put_record`.
+
+        Updates count, too, because the drop of a record cluster deletes records without reading them.
+        """
+        for cluster, version in self.highest_versions.items():
+            if version > self.write_set.pending.get_highest_version(self.schema.id, cluster):
+                self.write_set.meta[keys.highest_version_key(self.schema.id, cluster)] = keys.VERSION_VALUE.pack(
+                    version
+                )
 
     def check_precondition(self, expect: Expect) -> None:
         """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""
@@ -335,7 +379,18 @@ class _WriteApplier:
         self.response.written.add()
 
     def _select_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
-        """Return the record cluster for a new record, and the plan of its class."""
+        """Return the record cluster for a new record, and the plan of its class. Check that it accepts the record."""
+        schema = self.schema
+        if schema.importing:
+            raise DatabaseImporting(database=schema.name)
+        if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
+            raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
+        cluster, plan = self._find_record_cluster(create)
+        if cluster in schema.engine_clusters:
+            schema.check_cluster_exportable(cluster)
+        return cluster, plan
+
+    def _find_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
         schema = self.schema
         by_class = create.WhichOneof("place") == "class_name"
         if create.kind == _BLOB:

@@ -15,9 +15,9 @@ from nodes.levels import UNICODE_LEVEL
 from nodes.store import keys
 from nodes.store.index_entries import build_key_extractor
 from nodes.store.keys import ENTRY_RID
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import IndexPlan, decode_key
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 _UNICODE_16_LOWER_CASE = {
     chr(capital).encode(): chr(small).encode()

@@ -121,8 +121,8 @@ class SnapshotReader:
         # These modules take as long to import as all others that a worker needs.
         from nodes.store.case_folding_repair import compute_index_corrections
         from nodes.store.index_entries import find_irregular_key_owners
-        from nodes.store.schema import DatabaseSchema
         from quiesce.indexing import plan_index
+        from quiesce_core.schema.database_schema import DatabaseSchema
 
         schema, read = DatabaseSchema(database), self._engine.get
         for index in sorted(indexes, key=lambda index: index.id):

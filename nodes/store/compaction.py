@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, PAGES, RECORDS, KeyRange, Table
-from nodes.store.schema import DatabaseSchema
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 
 def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped: Sequence[KeyRange] = ()) -> int:

@@ -20,7 +20,6 @@ import msgspec
 from nodes.store import keys
 from nodes.store.engine import INDEXES, RECORDS, Batch, Engine
 from nodes.store.keys import BUILD_VALUE, ENTRY_RID, RECORD, format_rid, split_record
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import (
     IndexPlan,
@@ -34,6 +33,7 @@ from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import make_field_reader
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.pages import KeyOwner
 
 # The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native

@@ -42,6 +42,7 @@ DIVERGED = b"diverged"
 # Index, term, and the number of applied commands of the next entry. The last is 0 unless that entry is partly applied.
 APPLIED_VALUE = struct.Struct(">QQI")
 COUNTERS_VALUE = struct.Struct(">QQ")
+VERSION_VALUE = struct.Struct(">I")
 ALLOCATION_VALUE = struct.Struct(">II")
 SESSION_VALUE = struct.Struct(">QQ")
 # The place of an unfinished build, under the prefix of the index: record cluster and position of the last record that
@@ -57,6 +58,7 @@ _AUDIT = struct.Struct(">2sBQ")
 COUNTERS_PREFIX = b"c"
 # The start of the keys of a record cluster follows.
 CHECKSUM_PREFIX = b"x"
+HIGHEST_VERSION_PREFIX = b"v"
 ALLOCATION_PREFIX = b"n"
 SESSION_PREFIX = b"s"
 OUTCOME_PREFIX = b"o"
@@ -73,6 +75,8 @@ REBUILD_PREFIX = b"i/"
 counters_key = partial(_COUNTERS.pack, COUNTERS_PREFIX)
 # (database, record cluster) → the meta key for the rolling checksum of a record cluster.
 checksum_key = partial(_COUNTERS.pack, CHECKSUM_PREFIX)
+# (database, record cluster) → the meta key for the highest version that a write has seen in a record cluster.
+highest_version_key = partial(_COUNTERS.pack, HIGHEST_VERSION_PREFIX)
 # (database) → the meta key for the next record cluster id and the next index id of a database.
 allocation_key = partial(_ALLOCATION.pack, ALLOCATION_PREFIX)
 # (session) → the meta key of a client session.
@@ -108,6 +112,12 @@ def get_counters_range(database: int) -> tuple[bytes, bytes]:
 def get_checksums_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the rolling checksums of all record clusters in a database."""
     prefix = CHECKSUM_PREFIX + DATABASE.pack(database)
+    return prefix, get_prefix_end(prefix)
+
+
+def get_highest_versions_range(database: int) -> tuple[bytes, bytes]:
+    """Return the key range of the highest versions of all record clusters in a database."""
+    prefix = HIGHEST_VERSION_PREFIX + DATABASE.pack(database)
     return prefix, get_prefix_end(prefix)
 
 

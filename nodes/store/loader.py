@@ -16,13 +16,13 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error
 from nodes.store.index_entries import fill_new_index
 from nodes.store.metadata import STORE_FORMAT, encode_database
-from nodes.store.schema import DatabaseSchema
 from nodes.store.store import Store
 from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.base import durable_files
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
 
 # After this many bytes, a new table file is started.

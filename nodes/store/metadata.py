@@ -19,7 +19,7 @@ from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 
 if TYPE_CHECKING:
-    from nodes.store.schema import DatabaseSchema
+    from quiesce_core.schema.database_schema import DatabaseSchema
 
 # A store has the first format until the level of the cluster rises for the first time. Version 0.1.0 knows only this
 # one, so it refuses to start in a cluster that it can no longer follow. Later versions look at the level.
@@ -73,7 +73,7 @@ def load_state(engine: Engine) -> StoreState:
         DamagedStore: the store has an unknown format, or a value is invalid.
     """
     # The workers of backups do without the schema, whose modules take as long to import as all that they need.
-    from nodes.store.schema import DatabaseSchema
+    from quiesce_core.schema.database_schema import DatabaseSchema
 
     state, databases = read_state_and_definitions(engine)
     return replace(

@@ -16,7 +16,6 @@ from nodes.store import index_entries, keys
 from nodes.store.case_folding_repair import IndexRepair, has_unicode_16_letters, list_key_variants, needs_rebuild
 from nodes.store.engine import INDEXES, META, RECORDS, Cursor, get_from_snapshot, scan_range, translate_rocksdb_error
 from nodes.store.metadata import StoreState
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import (
     AnswerTooLarge,
     DamagedStore,
@@ -34,6 +33,7 @@ from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, Record, RecordId, ScanResponse
 from quiesce_core._native import pack_records
+from quiesce_core.schema.database_schema import DatabaseSchema
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
 STEP_RECORDS = 250

@@ -414,6 +414,8 @@ def _measure_body_sizes(operation: Operation) -> Sequence[int]:
             return (len(operation.create.body),)
         case "update":
             return (len(operation.update.body),)
+        case "put":
+            return (len(operation.put.body),)
         case "fill":
             return list(map(len, operation.fill.bodies))
         case _:

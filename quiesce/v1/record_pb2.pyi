@@ -627,6 +627,54 @@ class Fill(_message.Message):
 Global___Fill: _TypeAlias = Fill  # noqa: Y015
 
 @_typing.final
+class Put(_message.Message):
+    """Puts a record back under an id that it had before. Only a recovery needs this operation. The caller needs
+    RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log. Below cluster level 3, the
+    batch is refused with LEVEL_TOO_LOW. Today's constraints and unique keys apply.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    MIN_VERSION_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.int
+    position: _builtins.int
+    """Must be below the next position of the record cluster."""
+    kind: Global___RecordKind.ValueType
+    body: _builtins.bytes
+    expected_version: _builtins.int
+    """0: the record must be absent. Otherwise the batch is refused with STALE_VERSION."""
+    min_version: _builtins.int
+    """An absent record gets a version above all that the cluster has written in its record cluster, and at least this
+    one. The cluster does not know the versions from before level 3, or from before its restore.
+    """
+    database_id: _builtins.int
+    """The id of the database. If another database has the name now, the batch is refused with INVALID_REQUEST."""
+    def __init__(
+        self,
+        *,
+        cluster: _builtins.int = ...,
+        position: _builtins.int = ...,
+        kind: Global___RecordKind.ValueType = ...,
+        body: _builtins.bytes = ...,
+        expected_version: _builtins.int = ...,
+        min_version: _builtins.int = ...,
+        database_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cluster", b"cluster", "database_id", b"database_id", "expected_version", b"expected_version", "kind", b"kind", "min_version", b"min_version", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Put: _TypeAlias = Put  # noqa: Y015
+
+@_typing.final
 class Operation(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -635,6 +683,7 @@ class Operation(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     EXPECT_FIELD_NUMBER: _builtins.int
     FILL_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def create(self) -> Global___Create: ...
     @_builtins.property
@@ -645,6 +694,8 @@ class Operation(_message.Message):
     def expect(self) -> Global___Expect: ...
     @_builtins.property
     def fill(self) -> Global___Fill: ...
+    @_builtins.property
+    def put(self) -> Global___Put: ...
     def __init__(
         self,
         *,
@@ -653,12 +704,13 @@ class Operation(_message.Message):
         delete: Global___Delete | None = ...,
         expect: Global___Expect | None = ...,
         fill: Global___Fill | None = ...,
+        put: Global___Put | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create", "update", "delete", "expect", "fill"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create", "update", "delete", "expect", "fill", "put"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 

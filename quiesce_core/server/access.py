@@ -343,13 +343,18 @@ class UserStream:
 
 
 class MethodAccess:
-    """Applies the guard of a server to one method. Without a guard, everybody may call it."""
+    """Applies the guard of a server to one method. Without a guard, everybody may call it.
 
-    def __init__(self, authorizer: Authorizer | None, method: str) -> None:
+    `required_right` is for a kind of request that needs more than the right of its method. `method` names the kind.
+    """
+
+    def __init__(
+        self, authorizer: Authorizer | None, method: str, required_right: Right.ValueType = RIGHT_UNSPECIFIED
+    ) -> None:
         self._log = structlog.get_logger(AUDIT_EVENT)
         self._authorizer = authorizer
         self._method = method
-        self._required_right = get_required_right(method)
+        self._required_right = required_right or get_required_right(method)
 
     @property
     def exists(self) -> bool:

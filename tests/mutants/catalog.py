@@ -927,6 +927,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"self._mark_page_changed(cluster, position)": "pass"},
     ),
     Mutant(
+        "put-gives-an-old-version-again",
+        breaks="a client that read a record before its class was dropped overwrites the recovered record",
+        kill="pytest tests/unit/nodes/state/test_puts.py",
+        where="nodes.state.writes:_WriteApplier.update_record",
+        changes={"self._note_version(cluster, version + 1)": "pass"},
+    ),
+    Mutant(
+        "combined-put-needs-no-right",
+        breaks="a writer puts records back without the right to recover, in a combined call",
+        kill="pytest tests/unit/nodes/service/test_batching.py",
+        where="nodes.service.batching:BatchExecutor._is_small_write",
+        changes={"has_put(request)": "False"},
+    ),
+    Mutant(
         "pages-of-a-fill-are-not-stamped",
         breaks="P1, P6: an incremental backup misses imported records",
         kill="pytest tests/unit/nodes/state/test_imports.py",

@@ -35,6 +35,9 @@ class FakeCallContext:
     def invocation_metadata(self) -> tuple[()]:
         return ()
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:50000"
+
     def add_done_callback(self, _: Callable[[Any], None]) -> None:
         pass
 

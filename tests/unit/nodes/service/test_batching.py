@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 
+from nodes.levels import LEVEL, set_and_check_level
 from nodes.service.records import RecordsService
 from nodes.store import StoreView
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader, Overloaded, SessionExpired
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import (
     READ_CONSISTENCY_STALE,
@@ -29,18 +31,22 @@ from quiesce.v1.record_pb2 import (
     RecordId,
     WriteRequest,
 )
+from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from tests.unit.nodes.service.records_node import FakeCallContext, FakeRecordsNode
 from tests.unit.nodes.state.entries import (
     Replica,
     alter,
+    body,
     create,
     delete,
     extract_field,
     new_class,
     new_database,
     new_index,
+    put,
     write,
 )
 from tests.virtual_time import in_virtual_time
@@ -183,6 +189,11 @@ class FakeLog:
         self.replica = replica
         self.proposed: list[int] = []
         self.barriers = 0
+        self.level = ClusterLevel(level=LEVEL)
+        self.authorizer = Authorizer(lambda: b"")
+
+    def check_level(self, command: Command) -> None:
+        set_and_check_level(command, self.level)
 
     def find_schema(self, database: str) -> DatabaseSchema | None:
         return self.replica.state.store.state.databases.get(database)
@@ -215,7 +226,9 @@ async def execute_batch(log: FakeLog, *parts: Part, limit: int = 0) -> list[Comb
     with ThreadPoolExecutor(1) as threads:
         node = FakeRecordsNode(log.replica, threads)
         both: Any = log
-        service = RecordsService(node.calls, both, both, threads, ClientLatencies(), scan_stall_s=1.0)
+        service = RecordsService(
+            node.calls, both, both, threads, ClientLatencies(), scan_stall_s=1.0, authorizer=log.authorizer
+        )
         call: Any = FakeCallContext()
         found = service.Combine(CombineRequest(parts=parts, max_response_bytes=limit), call)
         parts_ = [part async for answer in found for part in answer.parts]
@@ -241,6 +254,24 @@ async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcom
             ids = [RecordId(cluster=one.cluster, position=one.position) for one in found[place].write.written]
             records, _ = view.get("people", ids)
             assert extract_field([record.body for record in records], "name") == names
+
+
+async def test_a_put_needs_the_right_to_restore_and_level_3_and_is_audited(log: FakeLog) -> None:
+    log.replica.apply_ok(write(create("Person")), write(delete(6, 0)))
+    plain = Part(write=WriteRequest(database="people", operations=[create("Person")]))
+    mixed = Part(write=WriteRequest(database="people", operations=[create("Person"), put(6, 0, body("Person"))]))
+    for role, level, reason, audited in (
+        (ROLE_DEVELOPER, 3, "NOT_ALLOWED", ["NOT_ALLOWED"]),
+        (ROLE_ADMIN, 2, "LEVEL_TOO_LOW", []),
+        (ROLE_ADMIN, 3, "", ["OK"]),
+    ):
+        CALLER.set(Caller("ada", ROLE_RIGHTS[role]))
+        log.level.level = level
+        assert [part.error.reason for part in await execute_batch(log, plain, mixed)] == ["", reason]
+        entries = log.authorizer.audit.pop_batch()
+        assert [(entry.user, entry.call, entry.result) for entry in entries] == [
+            ("ada", "Records/Put", result) for result in audited
+        ]
 
 
 async def test_small_reads_share_barrier_and_get_separate_responses(log: FakeLog) -> None:

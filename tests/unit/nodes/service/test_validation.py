@@ -16,13 +16,13 @@ from nodes.service.validation import (
     validate_get_request,
     validate_lookup_request,
 )
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, RecordTooLarge
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.record_pb2 import Operation, WriteRequest
 from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.server.measurements import ClientLatencies
 from tests.unit.nodes.state.entries import alter, body, create, create_in, delete, fill, new_class, new_index, update
 

@@ -66,6 +66,13 @@ def update(cluster: int, position: int, raw: bytes, version: int | None = None) 
     )
 
 
+def put(cluster: int, position: int, raw: bytes, version: int = 0, **fields: Any) -> record_pb2.Operation:
+    fields = {"kind": DOCUMENT, "database_id": 1, **fields}
+    return record_pb2.Operation(
+        put=record_pb2.Put(cluster=cluster, position=position, body=raw, expected_version=version, **fields)
+    )
+
+
 def delete(cluster: int, position: int, version: int | None = None) -> record_pb2.Operation:
     return record_pb2.Operation(delete=record_pb2.Delete(cluster=cluster, position=position, expected_version=version))
 

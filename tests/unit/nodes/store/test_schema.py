@@ -10,6 +10,7 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2 as peer
+from quiesce_core.schema.database_schema import MAX_INDEX_KEY_BYTES
 from tests.unit.nodes.state.entries import (
     BLOB,
     Replica,
@@ -345,7 +346,7 @@ def test_many_short_index_keys_are_too_many(replica: Replica, monkeypatch: pytes
     ]
     replica.apply_ok(alter(new_class("A"), *indexes))
     replica.apply_ok(write(*[create("A", k=n) for n in range(100)]))
-    monkeypatch.setattr(writes, "MAX_INDEX_KEY_BYTES", writes.MAX_INDEX_KEY_BYTES // 10)
+    monkeypatch.setattr(writes, "MAX_INDEX_KEY_BYTES", MAX_INDEX_KEY_BYTES // 10)
     reason, fields = replica.apply_refused(write(*[create("A", k=n) for n in range(300)]))
     assert (reason, fields["unit"]) == ("BATCH_TOO_LARGE", "bytes of index keys")
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import grpc.aio
 
-from nodes.store.schema import DatabaseSchema
 from quiesce.errors import NotLeader, Overloaded, QuiesceError, SessionExpired, WrongCluster
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.schema.changes import build_new_database, change_schema
+from quiesce_core.schema.database_schema import DatabaseSchema
 from quiesce_core.server.server import RpcServer
 
 Fault = Callable[[], Awaitable[None]]

@@ -19,6 +19,11 @@ from quiesce_core.schema.changes import measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
+# Maximum size of the index keys that one request removes and adds. A small body may have many keys in a composite
+# index, or in many indexes.
+MAX_INDEX_KEY_BYTES = 64 << 20
+# Added to the length of each key, because even a short key takes about 10 µs.
+KEY_OVERHEAD_BYTES = 64
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,125 @@
+"""Records come back under their old ids, with versions that no client has seen."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from nodes.store import keys
+from nodes.store.engine import META
+from quiesce.v1 import database_pb2 as db
+from tests.unit.nodes.offline.restored import new_replica
+from tests.unit.nodes.state import test_checksums
+from tests.unit.nodes.state.entries import (
+    BLOB,
+    Replica,
+    alter,
+    body,
+    command,
+    create,
+    delete,
+    new_class,
+    new_database,
+    new_index,
+    put,
+    update,
+    write,
+)
+from tests.unit.nodes.state.test_writes import PERSON, stamps
+
+ADA, BOB = body("Person", name="Ada"), body("Person", name="Bob")
+
+
+def open_people(directory: Path, level: int = 3) -> Replica:
+    """Return a replica in which Ada (#6:0) is deleted, and Bob (#6:1) exists."""
+    replica = new_replica(directory, level)
+    name = db.PropertyDefinition(name="name", type="STRING", mandatory=True)
+    replica.apply_ok(
+        test_checksums.step(),
+        new_database(),
+        alter(new_class("Person", properties=[name]), new_index("Person", "name")),
+    )
+    replica.apply_ok(write(create("Person", name="Ada"), create("Person", name="Bob")), write(delete(PERSON, 0)))
+    return replica
+
+
+@pytest.fixture
+def people(tmp_path: Path) -> Iterator[Replica]:
+    replica = open_people(tmp_path)
+    yield replica
+    replica.state.close()
+
+
+def test_put_keeps_index_count_stamp_and_checksum(people: Replica) -> None:
+    [written] = people.write(put(PERSON, 0, ADA, min_version=7)).write.written
+    assert (written.position, written.version) == (0, 7)
+    assert people.read_bodies(PERSON) == [ADA, BOB]
+    assert [position for _, _, position in people.read_index("Person.name")] == [0, 1]
+    assert stamps(people)[PERSON, 0] == people.state.applied[0]
+    with people.state.store.open_view() as view:
+        cluster = view.get_database("people").clusters[PERSON]
+    assert (cluster.records, cluster.next_position) == (2, 2)
+    test_checksums.check(people)
+
+
+def test_put_takes_a_key_that_another_put_releases(people: Replica) -> None:
+    people.apply_ok(write(put(PERSON, 0, BOB), put(PERSON, 1, ADA, 1)))
+    assert people.read_bodies(PERSON) == [BOB, ADA]
+    test_checksums.check(people)
+
+
+def test_put_is_refused_without_a_trace(people: Replica) -> None:
+    for operation, reason in (
+        (put(PERSON, 2, ADA), "INVALID_REQUEST"),
+        (put(PERSON, 0, ADA, database_id=2), "INVALID_REQUEST"),
+        (put(PERSON, 0, ADA, min_version=keys.MAX_VERSION + 1), "INVALID_REQUEST"),
+        (put(PERSON, 0, ADA, kind=BLOB), "INVALID_REQUEST"),
+        (put(PERSON, 0, ADA, kind=0), "INVALID_REQUEST"),
+        (put(PERSON, 1, ADA), "STALE_VERSION"),
+        (put(PERSON, 1, ADA, 2), "STALE_VERSION"),
+        (put(PERSON, 0, ADA, 1), "UNKNOWN_RECORD"),
+        (put(PERSON, 0, BOB), "DUPLICATE_KEY"),
+        (put(PERSON, 0, body("Person")), "CONSTRAINT_VIOLATED"),
+        (put(PERSON, 0, body("V", name="Ada")), "INVALID_DOCUMENT"),
+        (put(PERSON, 0, b"{"), "INVALID_DOCUMENT"),
+        (put(9, 0, ADA), "UNKNOWN_RECORD_CLUSTER"),
+    ):
+        assert people.apply_refused(write(operation))[0] == reason
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.lists(st.sampled_from(["update", "update", "delete", "drop", "restart"]), max_size=12))
+def test_a_record_never_has_a_version_twice(actions: list[str]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        replica, version = open_people(Path(directory)), 1
+        for action in actions:
+            if action == "restart":
+                replica.reopen()
+                continue
+            if action == "delete":
+                replica.apply_ok(write(delete(PERSON, 1)))
+            elif action == "drop":
+                cluster = db.SchemaChange(create_cluster=db.RecordCluster(id=PERSON, name="person"))
+                replica.apply_ok(alter(db.SchemaChange(drop_class="Person")))
+                replica.apply_ok(alter(cluster, new_class("Person", cluster_ids=[PERSON])))
+            [written] = replica.write((update if action == "update" else put)(PERSON, 1, BOB)).write.written
+            assert written.version > version
+            version = written.version
+        replica.state.close()
+
+
+@pytest.mark.parametrize(("level", "entry_count"), [(2, 0), (3, 1)])
+def test_highest_versions_begin_with_level_3_and_end_with_their_database(
+    tmp_path: Path, level: int, entry_count: int
+) -> None:
+    replica = open_people(tmp_path, level)
+    replica.apply_ok(write(update(PERSON, 1, BOB)))
+    assert len(list(replica.state.store.engine.scan(META, *keys.get_highest_versions_range(1)))) == entry_count
+    replica.apply_ok(command(drop_database=db.DropDatabaseRequest(name="people")))
+    assert not list(replica.state.store.engine.scan(META, *keys.get_highest_versions_range(1)))
+    replica.state.close()
