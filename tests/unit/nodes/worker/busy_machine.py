@@ -1,4 +1,4 @@
-"""Makes a snapshot while all processors are busy, and prints the priorities of its workers and the last report.
+"""Makes a snapshot on a busy processor, and prints the priorities of its workers and the last report.
 
 `test_priority.py` runs this as an ordinary user, because root may leave idle priority.
 """
@@ -44,7 +44,9 @@ async def main(directory: Path) -> None:
         *build_checkpoint_arguments(checkpoint, position, node_id=2, cluster_id="c1"),
         *build_repository_arguments(str(directory / "repository"), (), 0),
     ]
-    others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2 * (os.cpu_count() or 1))]  # noqa: ASYNC220
+    # With several processors, the scheduler can leave one to the worker, and put the busy processes on the rest.
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    others += [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2)]  # noqa: ASYNC220
     last = SnapshotProgress()
     try:
         async for report in (await WorkerProcess.start(2, arguments, SNAPSHOT)).iter_reports():
