@@ -1,7 +1,7 @@
 """Restores a snapshot into the data directory of a node, or into the directories of a whole new cluster.
 
-Every byte is checked while it is loaded. Then the store is read back, and its content id is compared with the manifest.
-See docs/formats/snapshot.md, "Restore".
+Every segment is checked while it is loaded. Then the store is read back, and its content id is compared with the
+manifest. See docs/formats/snapshot.md, "Restore".
 
 The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
 `system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
@@ -15,7 +15,7 @@ import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Protocol
 
@@ -36,16 +36,14 @@ from quiesce.errors import (
     DirectoryNotEmpty,
     IndexNotRestored,
     QuiesceError,
-    UnknownRecordCluster,
     build_disk_error,
 )
 from quiesce.records import create
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
-from quiesce_core._native import segment_rows
 from quiesce_core.base.durable_files import sync_directory, sync_path
-from quiesce_core.repository import Repository, SegmentReader, open_repository, storage
-from quiesce_core.repository.reader import read_checked_table
+from quiesce_core.repository import Repository, open_repository, storage
+from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.schema.changes import build_new_database, change_schema
@@ -59,7 +57,6 @@ from quiesce_core.schema.system import (
 )
 from quiesce_core.snapshot import (
     DATABASE_PAGE,
-    MalformedObject,
     Manifest,
     PageTable,
     SegmentRow,
@@ -68,7 +65,7 @@ from quiesce_core.snapshot import (
     encode_database_segments,
 )
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
-from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner, get_id_allocation
+from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner
 
 _log = structlog.get_logger("restore")
 # Exists until the cluster file is written. While it exists, the node directories beside it are incomplete.
@@ -247,23 +244,17 @@ class SnapshotLoad:
         progress: Callable[[RestoreProgress], None] | None = None,
         exclusions: RestoreExclusions | None = None,
     ) -> None:
-        self._repository = repository
-        self._manifest = manifest
-        self._table = read_checked_table(repository, manifest)
+        self._point = RecoveryPoint(repository, manifest)
+        self._table = self._point.table
         self._exclusions = exclusions = exclusions or RestoreExclusions()
         names = [database.name for database in self._table.databases]
-        check_exclusions(repository, manifest, self._table, exclusions)
+        check_exclusions(self._point, exclusions)
         # The rows that the restored store must have, by the number of their database.
-        self._rows: dict[int, list[SegmentRow]] = {
-            number: [] for number, name in enumerate(names) if name not in exclusions.databases
+        self._rows = {
+            number: self._point.list_rows(name) for number, name in enumerate(names) if name not in exclusions.databases
         }
-        for row in self._table.rows:
-            if row.database in self._rows:
-                self._rows[row.database].append(row)
-        # The rows of owner pages, by database id and index id.
-        self._owner_rows: dict[tuple[int, int], list[SegmentRow]] = {}
-        # A database that is left out may share a damaged pack with the others.
-        self._reader = SegmentReader(repository, manifest, self._table, whole_packs=not exclusions.databases)
+        # The loaded databases with their numbers, by id.
+        self._databases: dict[int, tuple[int, SnapshotDatabase]] = {}
         self._on_progress = progress
         self.progress = RestoreProgress(
             step=RestoreStep.RESTORE_STEP_LOAD, pages_total=sum(map(len, self._rows.values())), exclusions=exclusions
@@ -275,9 +266,14 @@ class SnapshotLoad:
         Raises:
             DamagedObject: an object is missing or damaged. The loaded data is useless then.
         """
+        # One plan covers all databases, so that small ones share their requests.
+        databases = self._point.open_databases([self._table.databases[number].name for number in self._rows])
+        segments = self._point.read_segments(
+            [row for rows in self._rows.values() for row in rows if row.cluster != DATABASE_PAGE]
+        )
         for number in self._rows:
             try:
-                self._load_database(loader, number)
+                self._load_database(loader, number, next(databases), segments)
             except DamagedObject as damage:
                 raise self._add_exclusion_hint(damage, number) from damage
         if self.progress.pages_done != self.progress.pages_total:
@@ -286,16 +282,18 @@ class SnapshotLoad:
 
     def read_key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owner pages of an index. Raises DamagedObject."""
-        for row in self._owner_rows.get((database_id, index_id), ()):
-            try:
-                yield self._reader.read_key_owners(row)
-            except DamagedObject as damage:
-                raise self._add_exclusion_hint(damage, row.database) from damage
+        if database_id not in self._databases:
+            return  # `system`
+        number, database = self._databases[database_id]
+        try:
+            yield from database.read_key_owners(index_id)
+        except DamagedObject as damage:
+            raise self._add_exclusion_hint(damage, number) from damage
 
     def compute_expected_content_id(self, name: str | None = None) -> str:
         """Return the content id that the loaded databases, or one of them, must have.
 
-        Without exclusions it is that of the manifest, which `read_checked_table` has compared with the same rows.
+        Without exclusions it is that of the manifest, which the reader has compared with the same rows.
         """
         databases = self._table.databases
         rows = [row for number, rows in self._rows.items() if name in (None, databases[number].name) for row in rows]
@@ -313,26 +311,21 @@ class SnapshotLoad:
         if self._on_progress is not None:
             self._on_progress(self.progress)
 
-    def _load_database(self, loader: RecordLoader, database_number: int) -> None:
-        rows = self._rows[database_number]
-        database = self._reader.read_database(database_number)
-        database.id = self._table.databases[database_number].id
-        self._exclude_indexes(database, database_number)
-        database_id = loader.add_database(database)
-        for row in rows:
-            if row.cluster == DATABASE_PAGE and row.page:
-                self._owner_rows.setdefault((database_id, row.page >> OWNER_PAGE_BITS), []).append(row)
+    def _load_database(
+        self, loader: RecordLoader, number: int, database: SnapshotDatabase, segments: Iterator[Segment]
+    ) -> None:
+        """Load a database. Its records come next in `segments`."""
+        rows, definition = self._rows[number], Database()
+        definition.CopyFrom(database.definition)
+        self._exclude_indexes(definition, number)
+        database_id = loader.add_database(definition)
+        self._databases[database_id] = number, database
         for cluster, cluster_rows in groupby(rows, key=lambda row: row.cluster):
+            count = sum(1 for _ in cluster_rows)
             if cluster == DATABASE_PAGE:
-                self._report_loaded_segments(sum(1 for _ in cluster_rows))
-                continue
-            try:
-                loader.load_records(database_id, cluster, self._read_records(database_id, cluster_rows))
-            except UnknownRecordCluster as error:
-                detail = f"it has records in record cluster {cluster}, which database {database.name} lacks"
-                raise self._repository.build_damage_error(
-                    storage.format_table_name(self._manifest.table.digest), detail
-                ) from error
+                self._report_loaded_segments(count)
+            else:
+                loader.load_records(database_id, cluster, self._decode_records(database_id, islice(segments, count)))
 
     def _exclude_indexes(self, database: Database, database_number: int) -> None:
         """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
@@ -340,9 +333,6 @@ class SnapshotLoad:
         names = {name.removeprefix(prefix) for name in self._exclusions.indexes if name.startswith(prefix)}
         if not names:
             return
-        allocation = get_id_allocation(database)
-        database.allocation.next_cluster = allocation.next_cluster
-        database.allocation.next_index = allocation.next_index
         for index in [index for index in database.indexes if index.name in names]:
             database.indexes.remove(index)
         index_ids = {index.id for index in database.indexes}
@@ -360,9 +350,9 @@ class SnapshotLoad:
         """Return an error from the load of a database, with the option that leaves out the affected databases."""
         affected = {database_number}
         for pack, pack_digest in enumerate(self._table.packs):
-            name = self._repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
+            name = self._point.repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
             if name == damage.fields["object"]:
-                # A pack is checked as a whole, so its damaged segments may belong to other databases.
+                # The pack may have damaged segments of later databases, too.
                 affected = self._find_damaged_databases(pack) or affected
         names = [self._table.databases[database_number].name for database_number in sorted(affected)]
         detail = (
@@ -373,27 +363,23 @@ class SnapshotLoad:
 
     def _find_damaged_databases(self, pack: int) -> set[int]:
         """Return the numbers of the databases that have a damaged segment in a pack."""
-        reader = SegmentReader(self._repository, self._manifest, self._table, whole_packs=False)
         damaged: set[int] = set()
-        for row in self._table.rows:
-            if row.pack == pack and row.database in self._rows and row.database not in damaged:
-                try:
-                    reader.read(row)
-                except DamagedObject:
-                    damaged.add(row.database)
+        for number in self._rows:
+            rows = self._point.list_rows(self._table.databases[number].name)
+            try:
+                for _ in self._point.read_segments(row for row in rows if row.pack == pack):
+                    pass  # a segment is checked when it is read
+            except DamagedObject:
+                damaged.add(number)
         return damaged
 
-    def _read_records(self, database_id: int, rows: Iterable[SegmentRow]) -> Iterator[StoredRecords]:
+    def _decode_records(self, database_id: int, segments: Iterable[Segment]) -> Iterator[StoredRecords]:
         last_key = b""
-        for row in rows:
-            segment = self._reader.read(row)
-            try:
-                records = segment_rows(keys.CLUSTER.pack(database_id, row.cluster), row.page, segment)
-                if records[0][0] <= last_key:
-                    raise MalformedObject("its records belong before those of an earlier segment")
-            except ValueError as error:
-                pack = storage.format_pack_name(self._table.packs[row.pack].hex())
-                raise self._repository.build_damage_error(pack, f"at byte {row.offset}: {error}") from error
+        for segment in segments:
+            records = self._point.decode_records(segment, keys.CLUSTER.pack(database_id, segment.row.cluster))
+            if records[0][0] <= last_key:
+                detail = "its records belong before those of an earlier segment"
+                raise self._point.build_segment_error(segment.row, detail)
             last_key = records[-1][0]
             yield records
             self.progress.records += len(records)
@@ -401,7 +387,7 @@ class SnapshotLoad:
 
     def _report_loaded_segments(self, segment_count: int) -> None:
         self.progress.pages_done += segment_count
-        self.progress.bytes_read = self._reader.bytes_read
+        self.progress.bytes_read = self._point.bytes_read
         if self._on_progress is not None:
             self._on_progress(self.progress)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, storage
-from quiesce_core.repository.reader import read_checked_table
+from quiesce_core.repository.recovery_point import read_checked_table
 from quiesce_core.snapshot import Manifest, ManifestPosition, PageTable, SegmentRow
 from quiesce_core.snapshot.containers import PACK_BYTES
 

@@ -1,20 +1,21 @@
 """Repositories store snapshots. They can be used without a cluster. docs/formats/repository.md describes the format.
 
-`open_repository` returns a Repository, which lists, reads and publishes snapshots. `verify_snapshot` checks one.
-Objects are never overwritten, and nothing is removed without the markers of `markers.py`, because other processes may
-use it.
+`open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads one, and
+`verify_snapshot` checks one. Objects are never overwritten, and nothing is removed without the markers of `markers.py`,
+because other processes may use it.
 """
 
-from quiesce_core.repository.reader import SegmentReader, VerifyProgress, VerifyReport, verify_snapshot
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.storage import DirectoryStore, ObjectInfo, ObjectStore
+from quiesce_core.repository.verification import VerifyProgress, VerifyReport, verify_snapshot
 
 __all__ = [
     "DirectoryStore",
     "ObjectInfo",
     "ObjectStore",
+    "RecoveryPoint",
     "Repository",
-    "SegmentReader",
     "VerifyProgress",
     "VerifyReport",
     "open_repository",

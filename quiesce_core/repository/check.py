@@ -2,7 +2,7 @@
 
 A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
 last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
-`verify_snapshot` in reader.py reads one snapshot completely. A check records which packs are damaged. New snapshots do
+`verify_snapshot` reads one snapshot completely. A check records which packs are damaged. New snapshots do
 not use them, and the next check reads them again.
 
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
@@ -23,7 +23,7 @@ from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, Reposi
 from quiesce_core.repository import markers, storage
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
-from quiesce_core.repository.reader import read_checked_table
+from quiesce_core.repository.recovery_point import read_checked_table
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.containers import (

@@ -6,6 +6,7 @@ no nonce is ever used for two contents.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -25,6 +26,7 @@ _SALT_BYTES = 32
 _HEADER_BYTES = len(_MAGIC) + ID_BYTES + _SALT_BYTES
 _CHUNK_BYTES, _TAG_BYTES = 64 << 10, 16
 _SEALED_CHUNK_BYTES = _CHUNK_BYTES + _TAG_BYTES
+_MAX_CACHED_HEADERS = 10_000
 
 
 class MasterKey(msgspec.Struct, frozen=True):
@@ -63,6 +65,8 @@ class EncryptedStore:
         self.keyring = keyring
         self._keys = {master_key.id: master_key.key for master_key in keyring.master_keys}
         self._newest_key = keyring.master_keys[-1]
+        # The headers of objects from which ranges were read, by name.
+        self._headers: dict[str, bytes] = {}
         self._name_cipher = AESSIV(_derive_subkey(keyring.master_keys[0].key, "names", 64))
 
     @property
@@ -106,19 +110,36 @@ class EncryptedStore:
         return self._decrypt(name, ciphertext[:_HEADER_BYTES], memoryview(ciphertext)[_HEADER_BYTES:], 0, last=True)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of an object. It is shorter if the object ends earlier."""
-        stored_name = self.to_stored_name(name)
-        size = _to_plaintext_length(self.inner.get_size(stored_name))
-        end = min(offset + length, size)
-        if end <= offset:
+        """Return a part of an object. It is shorter if the object ends earlier.
+
+        It takes one request. The first range of an object may take another one, for the header.
+        """
+        if length <= 0:
             return b""
-        first_chunk, end_chunk = offset // _CHUNK_BYTES, -(-end // _CHUNK_BYTES)
-        start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES
-        chunks = self.inner.get_range(stored_name, start, (end_chunk - first_chunk) * _SEALED_CHUNK_BYTES)
-        header = self.inner.get_range(stored_name, 0, _HEADER_BYTES)
-        last = end_chunk * _CHUNK_BYTES >= size
-        data = self._decrypt(name, header, memoryview(chunks), first_chunk, last=last)
-        return data[offset - first_chunk * _CHUNK_BYTES : end - first_chunk * _CHUNK_BYTES]
+        stored_name = self.to_stored_name(name)
+        first_chunk, end_chunk = offset // _CHUNK_BYTES, -(-(offset + length) // _CHUNK_BYTES)
+        start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES if first_chunk else 0
+        end = _HEADER_BYTES + end_chunk * _SEALED_CHUNK_BYTES
+        # One more byte shows whether the last chunk of the object is among these.
+        fetched = memoryview(self.inner.get_range(stored_name, start, end - start + 1))
+        if not fetched:
+            return b""
+        chunks = fetched[0 if first_chunk else _HEADER_BYTES : end - start]
+
+        def decrypt_range(header: bytes) -> bytes:
+            data = self._decrypt(name, header, chunks, first_chunk, last=len(fetched) <= end - start)
+            if len(self._headers) >= _MAX_CACHED_HEADERS:
+                self._headers.clear()
+            self._headers[name] = header
+            return data[offset % _CHUNK_BYTES : offset % _CHUNK_BYTES + length]
+
+        if not first_chunk:
+            return decrypt_range(bytes(fetched[:_HEADER_BYTES]))
+        if cached_header := self._headers.get(name):
+            # A repair may have replaced the object since, with a newer master key.
+            with contextlib.suppress(DamagedObject):
+                return decrypt_range(cached_header)
+        return decrypt_range(self.inner.get_range(stored_name, 0, _HEADER_BYTES))
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes, before its encryption."""

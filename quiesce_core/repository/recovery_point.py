@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import struct
 import threading
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import closing
-from itertools import groupby
+from functools import cached_property
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from quiesce.errors import DamagedObject, UnknownDatabase
@@ -47,7 +49,8 @@ _CACHED_RECORD_BYTES = 128
 # Native code returns records as a node stores them: docs/formats/node-directory.md. A key ends with the position.
 _POSITION = struct.Struct(">Q")
 _HEADER = struct.Struct(">IB")
-StoredRecords = list[tuple[bytes, bytes]]
+_DEFINITION = DATABASE_PAGE, 0
+_get_page = attrgetter("cluster", "page")
 
 
 class PageSummary(NamedTuple):
@@ -125,7 +128,41 @@ class RecoveryPoint:
             UnknownDatabase: the snapshot has no such database.
             DamagedObject: the definition is missing or was changed.
         """
-        return SnapshotDatabase(self, name, self._cache)
+        [database] = self.open_databases([name])
+        return database
+
+    def open_databases(self, names: Iterable[str]) -> Iterator[SnapshotDatabase]:
+        """Yield databases as `open_database` returns them. Their definitions are read ahead."""
+        rows_by_name = {name: self.list_rows(name) for name in names}
+        segments = self.read_segments(row for rows in rows_by_name.values() for row in _select_page(rows, _DEFINITION))
+        for name, rows in rows_by_name.items():
+            yield SnapshotDatabase(self, self._read_definition(name, rows, segments), rows, self._cache)
+
+    def _read_definition(self, name: str, rows: list[SegmentRow], segments: Iterator[Segment]) -> Database:
+        """Return the definition of the database with these rows. Its page comes next in `segments`."""
+        page_rows = _select_page(rows, _DEFINITION)
+        if not page_rows:
+            raise self.build_table_error(f"it has no page for database {name}")
+        if (length := sum(row.raw_length for row in page_rows)) > MAX_PAGE_BYTES:
+            detail = f"the page of database {name} has {length} bytes, and the limit is {MAX_PAGE_BYTES}"
+            raise self.build_table_error(detail)
+        try:
+            definition = decode_database_page(b"".join(segment.raw for segment in islice(segments, len(page_rows))))
+        except MalformedObject as error:
+            raise self.build_segment_error(page_rows[0], error) from error
+        if definition.name != name:
+            raise self.build_table_error(f"the page of database {name} is that of {definition.name}")
+        definition.id = self.table.databases[rows[0].database].id
+        if not definition.HasField("allocation"):
+            definition.allocation.CopyFrom(get_id_allocation(definition))
+        clusters = {cluster.id: cluster for cluster in definition.clusters}
+        for row in rows:
+            if row.cluster in clusters:
+                clusters[row.cluster].records += row.records
+            elif row.cluster != DATABASE_PAGE:
+                detail = f"it has records in record cluster {row.cluster}, which database {name} lacks"
+                raise self.build_table_error(detail)
+        return definition
 
     def list_rows(self, name: str) -> list[SegmentRow]:
         """Return the rows of a database in the page table. Raises UnknownDatabase."""
@@ -173,7 +210,7 @@ class RecoveryPoint:
         except MalformedObject as error:
             raise self.build_segment_error(segment.row, error) from error
 
-    def decode_records(self, segment: Segment, key_prefix: bytes = b"") -> StoredRecords:
+    def decode_records(self, segment: Segment, key_prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
         """Return the records of a segment as a node stores them. Each key is `key_prefix` and the position.
 
         Raises:
@@ -209,50 +246,26 @@ class RecoveryPoint:
 class SnapshotDatabase:
     """The `PointDatabase` in a repository. It also offers the owners of DICTIONARY keys."""
 
-    def __init__(self, point: RecoveryPoint, name: str, cache: _SegmentCache) -> None:
+    def __init__(
+        self, point: RecoveryPoint, definition: Database, rows: list[SegmentRow], cache: _SegmentCache
+    ) -> None:
+        self.definition = definition
         self._point = point
+        self._rows = rows
         self._cache = cache
-        self._rows_by_page = {
-            page: list(rows) for page, rows in groupby(point.list_rows(name), key=lambda row: (row.cluster, row.page))
-        }
-        self._pages = [
-            PageSummary(cluster, page, _compute_page_digest(rows), sum(row.records for row in rows))
-            for (cluster, page), rows in self._rows_by_page.items()
-            if cluster != DATABASE_PAGE
-        ]
-        self.definition = self._read_definition(name)
-        self.definition.id = next(database.id for database in point.table.databases if database.name == name)
-        if not self.definition.HasField("allocation"):
-            self.definition.allocation.CopyFrom(get_id_allocation(self.definition))
-        clusters = {cluster.id: cluster for cluster in self.definition.clusters}
-        for page in self._pages:
-            if page.cluster not in clusters:
-                detail = f"it has records in record cluster {page.cluster}, which database {name} lacks"
-                raise point.build_table_error(detail)
-            clusters[page.cluster].records += page.records
-
-    def _read_definition(self, name: str) -> Database:
-        rows = self._rows_by_page.get((DATABASE_PAGE, 0))
-        if not rows:
-            raise self._point.build_table_error(f"it has no page for database {name}")
-        if (length := sum(row.raw_length for row in rows)) > MAX_PAGE_BYTES:
-            detail = f"the page of database {name} has {length} bytes, and the limit is {MAX_PAGE_BYTES}"
-            raise self._point.build_table_error(detail)
-        try:
-            definition = decode_database_page(b"".join(segment.raw for segment in self._point.read_segments(rows)))
-        except MalformedObject as error:
-            raise self._point.build_segment_error(rows[0], error) from error
-        if definition.name != name:
-            raise self._point.build_table_error(f"the page of database {name} is that of {definition.name}")
-        return definition
 
     def list_pages(self) -> Sequence[PageSummary]:
         """Return the pages that have records, in the order of their record ids."""
         return self._pages
 
+    @cached_property
+    def _pages(self) -> list[PageSummary]:
+        pages = (list(rows) for (cluster, _), rows in groupby(self._rows, _get_page) if cluster != DATABASE_PAGE)
+        return [_summarise_page(rows) for rows in pages]
+
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
         """Yield the records of pages, one list for each segment. `PointDatabase.read_pages` has the details."""
-        rows = (row for page in pages for row in self._rows_by_page.get((page.cluster, page.page), ()))
+        rows = (row for page in pages for row in _select_page(self._rows, _get_page(page)))
         for segment in self._point.read_segments(rows):
             cluster = segment.row.cluster
             yield [_build_record(cluster, key, value) for key, value in self._point.decode_records(segment)]
@@ -263,7 +276,7 @@ class SnapshotDatabase:
         keys_by_page: dict[tuple[int, int], list[bytes]] = {}
         for cluster, key in places:
             keys_by_page.setdefault((cluster, int.from_bytes(key) // PAGE_POSITIONS), []).append(key)
-        rows = [row for page in sorted(keys_by_page) for row in self._rows_by_page.get(page, ())]
+        rows = [row for page in sorted(keys_by_page) for row in _select_page(self._rows, page)]
         values: dict[tuple[int, bytes], bytes] = {}
         for row, stored in self._read_through_cache(rows):
             keys = keys_by_page[row.cluster, row.page]
@@ -284,18 +297,21 @@ class SnapshotDatabase:
             yield segment.row, stored
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the owner pages of a DICTIONARY index: the keys that do not belong to the last record that has them."""
-        rows = (
-            row
-            for (cluster, page), page_rows in self._rows_by_page.items()
-            if cluster == DATABASE_PAGE and page and page >> OWNER_PAGE_BITS == index_id
-            for row in page_rows
-        )
+        """Yield the owner pages of a DICTIONARY index: the keys that the highest record id with them does not own."""
+        first, last = max(index_id << OWNER_PAGE_BITS, 1), ((index_id + 1) << OWNER_PAGE_BITS) - 1
+        start = bisect_left(self._rows, (DATABASE_PAGE, first), key=_get_page)
+        rows = self._rows[start : bisect_right(self._rows, (DATABASE_PAGE, last), key=_get_page)]
         return map(self._point.decode_key_owners, self._point.read_segments(rows))
 
 
-def _compute_page_digest(rows: Sequence[SegmentRow]) -> bytes:
-    return rows[0].digest if len(rows) == 1 else compute_digest(b"".join(row.digest for row in rows))
+def _select_page(rows: list[SegmentRow], page: tuple[int, int]) -> list[SegmentRow]:
+    """Return the rows of one page, given its record cluster and number, among the rows of one database."""
+    return rows[bisect_left(rows, page, key=_get_page) : bisect_right(rows, page, key=_get_page)]
+
+
+def _summarise_page(rows: list[SegmentRow]) -> PageSummary:
+    digest = rows[0].digest if len(rows) == 1 else compute_digest(b"".join(row.digest for row in rows))
+    return PageSummary(rows[0].cluster, rows[0].page, digest, sum(row.records for row in rows))
 
 
 def _build_record(cluster: int, key: bytes, value: bytes) -> Record:

@@ -7,11 +7,10 @@ from msgspec.structs import replace
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Account
-from quiesce_core.repository.reader import SegmentReader, read_checked_table
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.repository import Repository, find_missing_object
 from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.manifest import Manifest
-from quiesce_core.snapshot.pages import PageTable
 
 
 def check_restorable(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> None:
@@ -21,8 +20,9 @@ def check_restorable(repository: Repository, manifest: Manifest, exclusions: Res
         InvalidRequest: an exclusion is not in the snapshot.
         DamagedObject: a table is damaged, or a pack is missing or has a wrong length.
     """
-    table = read_checked_table(repository, manifest)
-    check_exclusions(repository, manifest, table, exclusions)
+    point = RecoveryPoint(repository, manifest)
+    table = point.table
+    check_exclusions(point, exclusions)
     read_restored_accounts(repository, manifest, exclusions)
     rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
     needed_digests = {table.packs[row.pack].hex() for row in rows}
@@ -33,19 +33,17 @@ def check_restorable(repository: Repository, manifest: Manifest, exclusions: Res
         raise repository.build_damage_error(name, "it is missing, or has a wrong length")
 
 
-def check_exclusions(
-    repository: Repository, manifest: Manifest, table: PageTable, exclusions: RestoreExclusions
-) -> None:
+def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> None:
     """Raise InvalidRequest if an excluded database or index is not in the snapshot."""
-    names = [database.name for database in table.databases]
+    manifest = point.manifest
+    names = [database.name for database in manifest.databases]
     indexes = [index.partition("/") for index in exclusions.indexes]
     for name in (*exclusions.databases, *(database_name for database_name, _, _ in indexes)):
         if name not in names:
             raise InvalidRequest(detail=f"snapshot {manifest.snapshot_id} has no database `{name}` to leave out")
-    reader = SegmentReader(repository, manifest, table, whole_packs=False)
     for name, _, index_name in indexes:
         try:
-            database = reader.read_database(names.index(name))
+            database = point.open_database(name).definition
         except DamagedObject:
             continue  # the load reports the damage with its remedy, unless the database is left out
         if all(index.name != index_name for index in database.indexes):

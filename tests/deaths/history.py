@@ -10,11 +10,9 @@ from pathlib import Path
 from quiesce import RID, Client
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.records import create, update
-from quiesce_core.repository import SegmentReader, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.snapshot.manifest import Manifest
-from quiesce_core.snapshot.pages import DATABASE_PAGE
 from tests.scenarios.people import DATABASE, person
-from tests.unit.quiesce_core.snapshot.reference import decode_segment
 
 
 @dataclass(eq=False)
@@ -73,14 +71,9 @@ def contents(repository: Path, snapshot_id: str) -> tuple[Manifest, dict[RID, in
     opened = open_repository(repository)
     verify_snapshot(opened, snapshot_id, lambda _: None)
     manifest = opened.read_manifest(snapshot_id)
-    table = opened.read_table(manifest)
-    reader = SegmentReader(opened, manifest, table)
-    found: dict[RID, int] = {}
-    for row in table.rows:
-        if row.cluster != DATABASE_PAGE and table.databases[row.database].name == DATABASE:
-            for record in decode_segment(row.page, reader.read(row)):
-                found[RID(row.cluster, record.position)] = record.version
-    return manifest, found
+    database = RecoveryPoint(opened, manifest).open_database(DATABASE)
+    records = (record for page in database.read_pages(database.list_pages()) for record in page)
+    return manifest, {RID(record.cluster, record.position): record.version for record in records}
 
 
 def judge(repository: Path, snapshot_id: str, writers: list[RecordingWriter]) -> list[str]:

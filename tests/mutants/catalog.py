@@ -846,7 +846,7 @@ self._working.sessions._sessions = sessions._sessions
         "readers-ignore-the-checksums",
         breaks="P8: verify and restore accept records that do not match their checksum",
         kill="pytest tests/unit/nodes/worker/test_checksums.py",
-        where="quiesce_core.repository.reader:SegmentReader._check_checksum",
+        where="quiesce_core.repository.recovery_point:RecoveryPoint._check_segment",
         changes={"checksum != row.checksum": "False"},
     ),
     Mutant(
@@ -909,7 +909,7 @@ self._working.sessions._sessions = sessions._sessions
         "segments-need-no-order",
         breaks="P12: a forged snapshot with records in the wrong order is reported as damage of the new node's store",
         kill="pytest tests/unit/nodes/offline/test_restore.py -k wrong_order",
-        where="nodes.offline.restore:SnapshotLoad._read_records",
+        where="nodes.offline.restore:SnapshotLoad._decode_records",
         changes={"records[0][0] <= last_key": "False"},
     ),
     Mutant(

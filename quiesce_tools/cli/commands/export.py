@@ -28,7 +28,7 @@ from quiesce_core.orientdb import (
 from quiesce_core.orientdb.exporter import ExportClient
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
 from quiesce_core.repository import open_repository
-from quiesce_core.repository.reader import SnapshotContents
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
@@ -133,7 +133,7 @@ async def _open_export_source(
     with pin_while_reading(
         opened_repository, manifest.snapshot_id, "it is being exported", on_pin_failure=lambda _: None
     ):
-        yield SnapshotContents(opened_repository, manifest)
+        yield RecoveryPoint(opened_repository, manifest)
 
 
 def build_export_options(

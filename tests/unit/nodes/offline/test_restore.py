@@ -396,9 +396,19 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
     assert verify_snapshot(open_repository(tmp_path), "s99").records == len(store.records)
 
 
-def test_any_one_byte_changed_in_the_repository_is_found_and_named(tmp_path: Path) -> None:
-    take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
-    assert check_byte_flips(tmp_path, load_into_memory) > 2000
+def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:
+    """Verify finds the others: the ends of a pack, and bits of a frame that do not change its content."""
+    manifest, _ = take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
+    unneeded_bytes = 0
+
+    def load_and_verify(root: Path) -> None:
+        nonlocal unneeded_bytes
+        assert compute_store_content_id(load_into_memory(root)) == manifest.content_id
+        unneeded_bytes += 1
+        verify_snapshot(open_repository(root), "s1")
+
+    assert check_byte_flips(tmp_path, load_and_verify) > 2000
+    assert unneeded_bytes < manifest.packs[0].size - 0.9 * manifest.totals.bytes_stored
 
 
 def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

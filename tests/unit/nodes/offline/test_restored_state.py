@@ -17,7 +17,7 @@ from nodes.worker.walk import compute_store_content_id
 from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
-from quiesce_core.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository, storage, verify_snapshot
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run
@@ -139,7 +139,7 @@ def test_below_level_3_the_snapshot_has_the_old_form(people: Replica, repository
     manifest = back_up(people, repository, "s1")
     table = repository.read_table(manifest)
     [row] = [row for row in table.rows if row.cluster == DATABASE_PAGE]
-    page = json.loads(SegmentReader(repository, manifest, table).read(row))
+    page = json.loads(next(RecoveryPoint(repository, manifest).read_segments([row])).raw)
     assert (page["format"], "allocation" in page) == ("quiesce-database/1", False)
     assert run(restore_arguments(repository)) == 0
     printed = capsys.readouterr().out

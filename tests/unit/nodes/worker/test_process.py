@@ -34,7 +34,7 @@ from quiesce.v1.latency_pb2 import SetWorkerRateRequest
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import SegmentReader, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.snapshot import decode_manifest
 from tests.unit.nodes.worker.snapshots import make_checkpoint
 from tests.unit.quiesce_core.snapshot.reference import decode_segment, encode_page
@@ -201,13 +201,12 @@ def test_page_bytes_match_store_records(checkpoint: Path, repository: Path) -> N
     assert isinstance(last, SnapshotProgress)
     opened = open_repository(repository)
     manifest = decode_manifest(last.manifest_draft)
-    table = opened.read_table(manifest)
-    reader = SegmentReader(opened, manifest, table)
-    row = table.rows[2]
+    point = RecoveryPoint(opened, manifest)
+    [(row, _, segment)] = point.read_segments([point.table.rows[2]])
     assert (row.cluster, row.page, row.stamp) == (3, 1, 1000)
-    records = decode_segment(1, reader.read(row))
+    records = decode_segment(1, segment)
     assert records[5] == (1029, 1, 1, b'{"n":1029,"text":"%s"}' % (b"x" * 200))
-    assert [raw for raw, _ in encode_page(1, records)] == [reader.read(row)]
+    assert [raw for raw, _ in encode_page(1, records)] == [segment]
 
 
 def test_verification_computes_content_id_and_writes_nothing(checkpoint: Path, repository: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce_core.repository import Repository, bucket, s3_connection
 from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.reader import SnapshotContents
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from tests.s3_proxy import Proxy, running_proxy
 from tests.s3_server import S3Server, running_s3
 from tests.unit.nodes.worker.snapshots import MemoryStore
@@ -104,10 +104,10 @@ def read_live_records(store: MemoryStore) -> Bodies:
 
 def read_snapshot_records(repository: Repository, snapshot_id: str) -> Bodies:
     """Return the records of a snapshot in the same form."""
-    contents = SnapshotContents(repository, repository.read_manifest(snapshot_id))
+    point = RecoveryPoint(repository, repository.read_manifest(snapshot_id))
     return {
-        (name, record.cluster, record.position): record.body
-        for name in ("world", "atlas")
-        for message in contents._iter_scan_responses(name)
-        for record in message.records
+        (database.definition.name, record.cluster, record.position): record.body
+        for database in point.open_databases(("world", "atlas"))
+        for records in database.read_pages(database.list_pages())
+        for record in records
     }

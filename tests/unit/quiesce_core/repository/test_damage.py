@@ -16,7 +16,7 @@ import pytest
 from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryUnusable
 from quiesce.text import clock_ms
-from quiesce_core.repository import Repository, SegmentReader, open_repository, storage, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading, read_pin_reasons, remove_snapshot
 from quiesce_core.repository.summary import read_verified_times, summarise_all_snapshots
@@ -253,9 +253,8 @@ def test_too_many_files_and_too_many_levels(repository: Repository, monkeypatch:
 
 
 def test_a_database_definition_that_is_too_long(repository: Repository) -> None:
-    table = repository.read_table(repository.read_manifest("good"))
-    first = table.rows[0]
-    pages = [msgspec.structs.replace(first, segment=number, raw_length=60 << 20) for number in range(1000)]
-    reader = SegmentReader(repository, repository.read_manifest("good"), PageTable(table.databases, table.packs, pages))
+    point = RecoveryPoint(repository, repository.read_manifest("good"))
+    first = point.table.rows[0]
+    point.table.rows[:] = [msgspec.structs.replace(first, segment=n, raw_length=60 << 20) for n in range(1000)]
     with pytest.raises(DamagedObject, match="the limit is"):
-        reader.read_database(0)
+        point.open_database("atlas")

@@ -23,7 +23,7 @@ from quiesce_core.repository import keys as repository_keys
 from quiesce_core.repository.check import check_repository
 from quiesce_core.repository.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.reader import SnapshotContents
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_tools.cli.main import run
 from tests.sampling import sample
 from tests.unit.nodes.worker.snapshots import build_sample_store, take_snapshot
@@ -77,9 +77,8 @@ def restored(root: Path) -> dict[str, list[bytes]]:
     found = {}
     for snapshot_id in ("s1", "s2"):
         with suppress(DamagedObject, UnknownSnapshot):
-            contents = SnapshotContents(opened(root), opened(root).read_manifest(snapshot_id))
-            messages = (message for name in ("world", "atlas") for message in contents._iter_scan_responses(name))
-            found[snapshot_id] = [message.SerializeToString() for message in messages]
+            point = RecoveryPoint(opened(root), opened(root).read_manifest(snapshot_id))
+            found[snapshot_id] = [segment.raw for segment in point.read_segments(point.table.rows)]
     return found
 
 

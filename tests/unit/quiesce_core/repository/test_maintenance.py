@@ -14,7 +14,7 @@ from quiesce_core.repository.check import check_repository
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key
-from quiesce_core.repository.reader import SnapshotContents
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.summary import read_statistics
 from quiesce_tools.cli.main import run
@@ -133,7 +133,7 @@ def test_a_copy_keeps_objects_that_were_garbage_in_the_target(repository: Reposi
 
 
 async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Repository) -> None:
-    contents = SnapshotContents(repository, repository.read_manifest("s4"))
+    contents = RecoveryPoint(repository, repository.read_manifest("s4"))
     messages = [ScanResponse.FromString(message) async for message in contents.scan_packed("world")]
     definition, records = messages[0].database, [record for message in messages for record in message.records]
     assert {cluster.name: cluster.records for cluster in definition.clusters} == {"default": 44, "city": 40}

@@ -17,7 +17,7 @@ from quiesce.errors import (
     SnapshotExists,
     UnknownSnapshot,
 )
-from quiesce_core.repository import Repository, SegmentReader, VerifyProgress, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, open_repository, verify_snapshot
 from quiesce_core.repository.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
@@ -211,11 +211,11 @@ def test_table_with_wrong_content_id_is_refused(address: str) -> None:
 def test_a_segment_is_checked_against_its_own_digest_too(address: str) -> None:
     repository = open_repository(address, create=True)
     manifest, _ = take_snapshot(build_sample_store(pages=1), repository, "s1")
-    table = repository.read_table(manifest)
-    reader = SegmentReader(repository, manifest, table)
-    assert compute_digest(reader.read(table.rows[1])) == table.rows[1].digest
+    point = RecoveryPoint(repository, manifest)
+    rows = point.table.rows
+    assert compute_digest(next(point.read_segments([rows[1]])).raw) == rows[1].digest
     with pytest.raises(DamagedObject, match="does not fit its digest"):
-        reader.read(msgspec.structs.replace(table.rows[1], digest=table.rows[2].digest))
+        next(point.read_segments([msgspec.structs.replace(rows[1], digest=rows[2].digest)]))
 
 
 def record(ended_ms: int, *, verified: bool = True, drill_id: str = "d1", snapshot_id: str = "s1") -> DrillRecord:
