@@ -670,6 +670,31 @@ class FileExists(QuiesceError, status=Status.ALREADY_EXISTS):
     """{file} already exists. Choose another name, or pass --overwrite."""
 
 
+class DamagedSnapshotFile(QuiesceError, status=Status.DATA_LOSS):
+    """Snapshot file {file} is damaged: {detail}. Copy it again, or save the snapshot again."""
+
+
+class SnapshotFileLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Snapshot file {file} is encrypted, and {detail}. Pass --passphrase-file, or set QUIESCE_PASSPHRASE_FILE, with a
+    file that contains the passphrase with which it was saved.
+    """
+
+
+class PassphraseRequired(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The repository is encrypted, so the file needs a passphrase of its own. Pass --passphrase-file, or set
+    QUIESCE_PASSPHRASE_FILE. To write the records without encryption, run `quiesce snapshots save` with --plain.
+    """
+
+
+class OrientDbBackupFile(QuiesceError, status=Status.INVALID_ARGUMENT):
+    """{file} is a zip archive, such as OrientDB's BACKUP DATABASE writes. Only OrientDB can read its storage files.
+    Convert it in OrientDB's console, which needs no server for that: `CONNECT ENV embedded:/tmp/convert root root`,
+    `CREATE DATABASE old plocal users (admin identified by 'admin' role admin)`, `OPEN old admin admin`,
+    `RESTORE DATABASE {file}`, `OPEN old USER PASSWORD` with a user of the backup, and `EXPORT DATABASE old.json.gz`.
+    Then run `quiesce import old.json.gz`.
+    """
+
+
 class DuplicateKeyInExport(DuplicateKey, status=Status.ALREADY_EXISTS):
     """{file} cannot be imported: two records have key {key} in the unique index `{index}`, {rid} and {other} (at byte
     {byte}). Keys with two records: {count}. Nothing was imported. The option --dry-run lists them. With

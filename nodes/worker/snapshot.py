@@ -23,7 +23,6 @@ from quiesce_core.repository import Repository, storage
 from quiesce_core.repository.garbage import StoredPack, put_pack
 from quiesce_core.repository.users import put_user_table
 from quiesce_core.snapshot import (
-    DatabaseSummary,
     Manifest,
     ManifestPosition,
     PackBuilder,
@@ -38,7 +37,7 @@ from quiesce_core.snapshot import (
     compute_table_content_id,
 )
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
-from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, SourceState, UnbuiltIndex
+from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, SourceState, UnbuiltIndex, summarise_databases
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
@@ -329,17 +328,3 @@ class TableBuilder:
         """Return the table. `uploaded_digests` has the digests of the packs of this run, by number."""
         packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
         return PageTable([TableDatabase(database.name, database.id) for database in databases], packs, self._rows)
-
-
-def summarise_databases(table: PageTable) -> list[DatabaseSummary]:
-    """Return the totals of each database in a table."""
-    totals_by_database = [[0, 0, 0] for _ in table.databases]
-    for row in table.rows:
-        totals = totals_by_database[row.database]
-        totals[0] += row.records
-        totals[1] += 1
-        totals[2] += row.raw_length
-    return [
-        DatabaseSummary(database.name, database.id, *totals)
-        for database, totals in zip(table.databases, totals_by_database, strict=True)
-    ]

@@ -12,14 +12,14 @@ from pathlib import Path
 from quiesce.errors import DirectoryInUse, FileUnusable
 
 
-def lock_file(path: Path) -> int:
+def lock_file(path: Path, mode: int = 0o644) -> int:
     """Open a file for writing, create it if it is missing, and lock it. Return the descriptor. Never waits.
 
     Raises:
         BlockingIOError: another process, or another descriptor of this one, has the lock.
         OSError: the file cannot be opened or locked.
     """
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, mode)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BaseException:

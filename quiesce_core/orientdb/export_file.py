@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import errno
-import os
 import zlib
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
 from isal import isal_zlib
 
-from quiesce.errors import FileExists, FileUnusable
-from quiesce_core.base.durable_files import fsync
-from quiesce_core.base.file_locks import lock_file
+from quiesce_core.base.atomic_file import AtomicFile, build_write_error
 
 # Levels that isal compresses. At each of them, isal is faster than zlib's fastest level. zlib does the other levels.
 _ISAL_LEVELS: Final = (1, 2, 3)
@@ -74,8 +70,7 @@ class ExportStream:
         if isinstance(error, BrokenPipeError):
             # The reader of standard output has ended. That is no error of the export.
             return error
-        disk_full_hint = "; the disk is full" if error.errno == errno.ENOSPC else ""
-        return FileUnusable(file=self.name, detail=f"{error.strerror or error}{disk_full_hint}")
+        return build_write_error(self.name, error)
 
     def write(self, data: bytes) -> None:
         """Append data to the content."""
@@ -141,28 +136,8 @@ class ExportFile(ExportStream):
             buffer_bytes: the size of the write buffer.
             overwrite: replace an existing file.
         """
-        self.name = self.path = path
-        self._temporary_path = path.with_name(path.name + ".tmp")
-        self._overwrite = overwrite
-        if not overwrite and path.exists():
-            raise FileExists(file=path)
-        # Publishing replaces the existing file. This must not happen to a directory, or to a device such as /dev/null.
-        if path.exists() and not path.is_file():
-            raise FileUnusable(file=path, detail="it is not a regular file")
-        try:
-            file = self._open_temporary_file(buffer_bytes)
-        except OSError as error:
-            raise self._translate_os_error(error) from error
-        super().__init__(file, path, level=level)
-
-    def _open_temporary_file(self, buffer_bytes: int) -> BinaryIO:
-        try:
-            # Two exports to the same name must not mix. The file of a dead process is reused.
-            descriptor = lock_file(self._temporary_path)
-        except BlockingIOError:
-            raise FileUnusable(file=self.path, detail="another export is being written to it") from None
-        os.ftruncate(descriptor, 0)
-        return os.fdopen(descriptor, "wb", buffering=buffer_bytes)
+        self._output = AtomicFile(path, overwrite=overwrite, buffer_bytes=buffer_bytes)
+        super().__init__(self._output.file, path, level=level)
 
     def restart(self) -> bool:
         """Discard the content and start again."""
@@ -178,36 +153,8 @@ class ExportFile(ExportStream):
     def publish(self) -> None:
         """Make the content durable and give the file its final name. Blocks on the disk."""
         super().publish()
-        try:
-            os.fsync(self._file.fileno())
-            if self._overwrite:
-                self._temporary_path.replace(self.path)
-            else:
-                self._publish_without_overwrite()
-            fsync(self.path.parent)
-        except OSError as error:
-            raise self._translate_os_error(error) from error
-        self._file.close()
-
-    def _publish_without_overwrite(self) -> None:
-        try:
-            # Unlike a rename, a link never replaces a file that was created in the meantime.
-            os.link(self._temporary_path, self.path)
-        except FileExistsError:
-            raise FileExists(file=self.path) from None
-        except OSError:
-            # The file system has no hard links.
-            if self.path.exists():
-                raise FileExists(file=self.path) from None
-            self._temporary_path.replace(self.path)
-        else:
-            self._temporary_path.unlink()
+        self._output.publish()
 
     def discard(self) -> None:
         """Remove the temporary file, unless it was published. Never raises."""
-        if not self._file.closed:
-            try:
-                self._temporary_path.unlink(missing_ok=True)
-                self._file.close()
-            except OSError:
-                pass
+        self._output.discard()

@@ -17,7 +17,7 @@ from typing import NoReturn, Self
 
 from isal import igzip_lib
 
-from quiesce.errors import FileUnusable, MalformedExport, TruncatedExport
+from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, TruncatedExport
 from quiesce_core._native import cut_records
 from quiesce_core.orientdb.record_ids import TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import (
@@ -469,9 +469,7 @@ class ExportReader:
         scanner = self._scanner
         start = scanner.peek()
         if start == "P":
-            scanner.raise_malformed(
-                "it looks like a zip archive, such as OrientDB's BACKUP DATABASE writes; only exports can be read"
-            )
+            raise OrientDbBackupFile(file=self._source.path)
         if start and start != "{":
             scanner.raise_malformed(f"an export begins with a brace, not with {start!r}")
 

@@ -80,7 +80,7 @@ def create_repository(address: str, keys: Mapping[str, str], now_ms: int, lock_d
         RepositoryUnusable: also if there is a repository already, or if the storage cannot lock objects.
         InvalidRequest: a passphrase is too short, or `keys` is empty although a key is configured.
     """
-    location, master_keys = parse_repository_address(address), (_generate_master_key(),)
+    location, master_keys = parse_repository_address(address), (generate_master_key(),)
     protection = Protection(uuid.uuid4().hex, bool(keys), lock_days)
     if not keys and needs_encryption(location):
         raise InvalidRequest(
@@ -206,7 +206,7 @@ def identify_repository(objects: ObjectStore, location: Path | Bucket, kit: Reco
     return None
 
 
-def _generate_master_key() -> MasterKey:
+def generate_master_key() -> MasterKey:
     """Return a new random master key."""
     return MasterKey(secrets.token_bytes(ID_BYTES), secrets.token_bytes(_MASTER_KEY_BYTES))
 
@@ -238,7 +238,7 @@ def rotate_keys(objects: EncryptedStore, repository_id: str, keys: Mapping[str, 
     A person who had access before may still have a copy of the old master keys, and can read older objects with them.
     """
     old_slots = read_key_slots(objects.inner)
-    master_keys = (*objects.keyring.master_keys, _generate_master_key())
+    master_keys = (*objects.keyring.master_keys, generate_master_key())
     for label, key in keys.items():
         add_key(objects.inner, repository_id, master_keys, key, label, now_ms)
     for name in old_slots:

@@ -258,6 +258,9 @@ def pin_while_reading(
             repository, snapshot_id, reason, owner=markers.describe_process(), now_ms=now_ms, until_ms=now_ms + ttl_ms
         )
 
+    if not repository.needs_pins:
+        yield
+        return
     try:
         name = write_pin()
     except (RepositoryUnusable, RepositoryFull, DamagedObject) as error:

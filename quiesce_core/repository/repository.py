@@ -213,6 +213,8 @@ class Repository:
         self.encrypted = encrypted
         self.locking = locking
         self.protection = Protection(repository_id, encrypted is not None, locking.days if locking else 0)
+        # False for a snapshot file: no process removes its snapshot.
+        self.needs_pins = True
 
     @property
     def location(self) -> str:

@@ -1,7 +1,7 @@
 """The storage that a repository needs: whole objects that are written once, under names with `/`.
 
 `DirectoryStore` keeps them as files. Each is written to a temporary file, synced, and then linked to its name.
-`BucketStore` in bucket.py keeps them in a bucket.
+`BucketStore` in bucket.py keeps them in a bucket, and `FileStore` in file_store.py in one file.
 
 The names of the objects are here too. Format: docs/formats/repository.md.
 """
@@ -197,12 +197,12 @@ class DirectoryStore:
         with self._open_object(name) as (descriptor, size):
             if size > limit:
                 raise self._build_damage_error(name, f"it is {size} bytes long, more than {limit}")
-            return _read_range(descriptor, 0, size)
+            return read_range(descriptor, 0, size)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
         """Return a part of an object. It is shorter if the object ends earlier."""
         with self._open_object(name) as (descriptor, size):
-            return _read_range(descriptor, offset, min(length, size))
+            return read_range(descriptor, offset, min(length, size))
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes."""
@@ -373,7 +373,8 @@ class DirectoryStore:
         return RepositoryUnusable(repository=self.location, detail=detail)
 
 
-def _read_range(descriptor: int, offset: int, length: int) -> bytes:
+def read_range(descriptor: int, offset: int, length: int) -> bytes:
+    """Return a part of an open file. It is shorter if the file ends earlier."""
     chunks = []
     while length and (chunk := os.pread(descriptor, length, offset)):
         chunks.append(chunk)

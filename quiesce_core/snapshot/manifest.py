@@ -21,16 +21,22 @@ from quiesce_core.snapshot.containers import (
     unseal_json,
     unseal_json_as,
 )
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, PageTable
 
 # This stands for the newest snapshot, so it cannot be an id.
 LATEST = "latest"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
+_GENERATED_ID = re.compile(r"[0-9]{8}T[0-9]{6}Z-[0-9a-f]{6}")
 
 
 def is_snapshot_id(text: str) -> bool:
     """Return whether `text` can be a snapshot id: letters, digits, `-` and `_`, but not `latest`."""
     return text != LATEST and _ID.fullmatch(text) is not None
+
+
+def is_generated_snapshot_id(text: str) -> bool:
+    """Return whether `text` has the form that `build_snapshot_id` returns."""
+    return _GENERATED_ID.fullmatch(text) is not None
 
 
 def build_snapshot_id(time_ms: int, random_bits: int) -> str:
@@ -213,6 +219,52 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         if self.complete or other.complete:
             return self.complete
         return {database.name for database in other.databases} <= {database.name for database in self.databases}
+
+
+def summarise_databases(table: PageTable) -> list[DatabaseSummary]:
+    """Return the totals of each database in a table."""
+    totals_by_database = [[0, 0, 0] for _ in table.databases]
+    for row in table.rows:
+        totals = totals_by_database[row.database]
+        totals[0] += row.records
+        totals[1] += 1
+        totals[2] += row.raw_length
+    return [
+        DatabaseSummary(database.name, database.id, *totals)
+        for database, totals in zip(table.databases, totals_by_database, strict=True)
+    ]
+
+
+def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
+    """Return what a reader of one database may know of a manifest. A new field stays secret until it is added here.
+
+    The result names no objects. Its content id, its table and its totals are zeros.
+    """
+    source = manifest.source
+    if source is not None:
+        indexes = [index for index in source.unbuilt_indexes if index.database == name]
+        source = msgspec.structs.replace(source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
+    no_digest = "0" * 64
+    return Manifest(
+        snapshot_id=manifest.snapshot_id,
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        ancestors=manifest.ancestors,
+        authority_fingerprints=manifest.authority_fingerprints,
+        node_id=manifest.node_id,
+        log_position=manifest.log_position,
+        started_ms=manifest.started_ms,
+        ended_ms=manifest.ended_ms,
+        software=manifest.software,
+        source=source,
+        databases=[database for database in manifest.databases if database.name == name],
+        complete=False,
+        content_id=no_digest,
+        table=TableSummary(no_digest, 0, 0),
+        packs=[],
+        totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
+        base=None,
+    )
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

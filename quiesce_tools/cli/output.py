@@ -236,7 +236,7 @@ class Output:
         Raises:
             click.UsageError: there is no terminal to ask on.
         """
-        if not _can_prompt_password():
+        if not can_prompt_password():
             raise click.UsageError("There is no terminal to ask for a password on. Use --password-file.")
         return str(click.prompt(question, hide_input=True, confirmation_prompt=confirm, err=True))
 
@@ -313,7 +313,7 @@ class ProgressDisplay(Protocol):
         """
 
 
-def _can_prompt_password() -> bool:
+def can_prompt_password() -> bool:
     """Whether there is a terminal for `getpass`. It prefers /dev/tty, because standard input may be a file."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,7 +18,7 @@ from quiesce.text import format_amount, format_protection
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import build_as_of_address
-from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
@@ -38,7 +38,11 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
+from quiesce_tools.cli.snapshot_files import add_passphrase_option, is_snapshot_file, open_user_file
 from quiesce_tools.json_forms import protection_to_json
+
+if TYPE_CHECKING:
+    from quiesce_core.repository import Repository
 
 _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
@@ -113,6 +117,7 @@ _LOGIN_CHECK_HINT = (
 @click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
 @click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
 @click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
+@add_passphrase_option
 @cluster_option
 @coordinator_option
 @pass_output
@@ -134,18 +139,23 @@ def restore_snapshot(
     without_users: bool,
     staging: bool,
     dry_run: bool,
+    passphrase_file: Path | None,
 ) -> None:
     """Restore SNAPSHOT, or the `latest` one of all databases, into a new cluster.
 
     $ quiesce restore latest
 
     The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
-    directories on this machine, and `quiesce up` starts the cluster.
+    directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
+    `quiesce snapshots save`.
     """
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
-    if data is not None and repository is None:
-        raise click.UsageError("--data needs --repository with the address of the snapshots.")
+    from_file = repository is None and is_snapshot_file(snapshot_id)
+    if from_file and (as_of is not None or cluster_id):
+        raise click.UsageError("--as-of and --cluster-id do not apply to a snapshot file.")
+    if data is not None and repository is None and not from_file:
+        raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
     if data is None and as_of is not None:
         raise click.UsageError("--as-of needs --data. Otherwise put the time into the coordinator's configuration.")
     if repository is not None and as_of is not None:
@@ -154,8 +164,21 @@ def restore_snapshot(
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
     options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run)
-    if data is not None and repository is not None:
-        _restore_into_directories(output, snapshot_id, cluster_id, repository, data, count, host, first_port, options)
+    if from_file:
+        # Open it first: a zip of OrientDB must get its own error, and no hint about options.
+        point = open_user_file(Path(snapshot_id), passphrase_file, check_packs=data is not None)
+        if data is None:
+            raise click.UsageError(
+                "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
+                f"an empty cluster, and run: quiesce recover {shlex.quote(snapshot_id)} --database NAME"
+            )
+        _restore_into_directories(output, point.repository, point.manifest, data, count, host, first_port, options)
+    elif data is not None and repository is not None:
+        from quiesce_core.repository import open_repository
+
+        opened_repository = open_repository(require_repository_address(repository))
+        manifest = opened_repository.find_snapshot(snapshot_id, cluster_id)
+        _restore_into_directories(output, opened_repository, manifest, data, count, host, first_port, options)
     else:
         _restore_into_waiting_nodes(
             output,
@@ -199,9 +222,8 @@ def _fetch_waiting_members(cluster: str) -> dict[int, str]:
 
 def _restore_into_directories(
     output: Output,
-    snapshot_id: str,
-    cluster_id: str,
-    repository: str,
+    repository: Repository,
+    manifest: Manifest,
     data: Path,
     node_count: int,
     host: str,
@@ -211,13 +233,11 @@ def _restore_into_directories(
     from nodes.data_directory import require_identity
     from nodes.offline.cluster_layout import build_layout
     from nodes.offline.restore import check_restore_directory, restore_cluster
-    from quiesce_core.repository import open_repository
     from quiesce_core.repository.restore_check import check_restorable
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
-    opened_repository = open_repository(require_repository_address(repository))
-    manifest, protection = opened_repository.find_snapshot(snapshot_id, cluster_id), opened_repository.protection
+    protection = repository.protection
     # The new cluster gets its own repository, because the old one may hold the last good copy.
     layout = build_layout(
         data,
@@ -243,14 +263,14 @@ def _restore_into_directories(
     new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
     if options.dry_run:
         check_restore_directory(data)
-        check_restorable(opened_repository, manifest, exclusions)
+        check_restorable(repository, manifest, exclusions)
         lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
     else:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
             report = restore_cluster(
                 data,
-                opened_repository,
+                repository,
                 manifest.snapshot_id,
                 layout,
                 lambda progress: show_restore_progress(bars, progress, node_count=node_count),

@@ -219,7 +219,7 @@ def test_devices_are_rejected_for_export_and_import(tmp_path: Path) -> None:
 
 def test_two_exports_to_one_file_do_not_mix(tmp_path: Path) -> None:
     file = ExportFile(tmp_path / "x")
-    with pytest.raises(FileUnusable, match="another export"):
+    with pytest.raises(FileUnusable, match="another process"):
         ExportFile(tmp_path / "x")
     file.discard()
     ExportFile(tmp_path / "x").discard()

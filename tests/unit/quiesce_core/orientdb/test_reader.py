@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import FileUnusable, MalformedExport, QuiesceError, TruncatedExport
+from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, QuiesceError, TruncatedExport
 from quiesce_core.orientdb.reader import ExportReader
 from tests.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.sampling import examples
@@ -232,7 +232,6 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
         ('{"records":[7]}', "records", 12, "record expected"),
         ('{"records":{}}', "records", 11, "list of records"),
         ("[]", "(start)", 0, "brace"),
-        ("PK\x03\x04", "(start)", 0, "BACKUP"),
     ],
 )  # fmt: skip
 def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section: str, byte: int, says: str) -> None:
@@ -242,6 +241,13 @@ def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section:
         read_sections_and_records(path)
     assert caught.value.fields["section"] == section
     assert caught.value.fields["byte"] == str(byte)
+
+
+def test_backup_of_orientdb_gets_the_steps_to_convert_it(tmp_path: Path) -> None:
+    path = tmp_path / "backup.zip"
+    path.write_bytes(b"PK\x03\x04\xff")
+    with pytest.raises(OrientDbBackupFile, match=f"RESTORE DATABASE {path}"):
+        read_sections_and_records(path)
 
 
 def test_malformed_record_can_be_skipped(tmp_path: Path) -> None:
@@ -332,7 +338,7 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
     """Why a file is refused; any other error than those of a damaged file is a fault."""
     try:
         read_sections_and_records(path, chunk_bytes)
-    except (MalformedExport, TruncatedExport) as error:
+    except (MalformedExport, OrientDbBackupFile, TruncatedExport) as error:
         return error
     return None
 
