@@ -19,6 +19,7 @@ from benchmarks import (
     load_cases,
     orientdb_cases,
     page,
+    recovery,
     repositories,
     scale,
     snapshot_cases,
@@ -60,12 +61,15 @@ CASES = {
 ON_REQUEST = {"ten-million": Case("Backup and restore of 10,000,000 records", snapshot_cases.growth([10_000_000]))}
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
+    "aged-restore": recovery.run_reads,
     "backup-latency": backup_latency.run,
     "large-import": large_import.run,
+    "recover": recovery.run_recoveries,
+    "recover-ten-million": recovery.run_tenfold,
     "repositories": repositories.run,
     "scale": scale.run,
 }
-DEFAULT = ["backup-latency", *CASES]
+DEFAULT = ["backup-latency", *CASES, "aged-restore", "recover"]
 
 
 @click.command()
@@ -82,7 +86,7 @@ DEFAULT = ["backup-latency", *CASES]
 @click.option("--profile", is_flag=True, help="Sample the leader with py-spy in the last run; slows it down.")
 @click.option("--publish", is_flag=True, help="Keep the results in docs/benchmarks/, and write docs/benchmarks.md.")
 def main(names: Sequence[str], runs: int, only: str | None, directory: Path, profile: bool, publish: bool) -> None:
-    """Measure NAMES (default: all that docs/benchmarks.md needs), and print a table for each."""
+    """Measure NAMES (default: all that docs/benchmarks.md names), and print a table for each."""
     if publish and only:
         raise click.UsageError("--publish needs the results of all systems, so it cannot be used with --only.")
     directory.mkdir(parents=True, exist_ok=True)
@@ -102,7 +106,7 @@ def main(names: Sequence[str], runs: int, only: str | None, directory: Path, pro
             traceback.print_exc()
             failed.append(name)
             continue
-        if publish and name not in ("large-import", "repositories", "scale"):
+        if publish and (name not in OTHERS or name == "backup-latency"):
             page.publish(directory / f"{name}.json")
     if failed:
         raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")

@@ -10,3 +10,22 @@ from quiesce_core.daemon import process
 def resident_bytes(pid: int) -> int:
     """Return the resident set of a process, without the files that it maps: those the kernel may take back."""
     return process.read_resident_bytes(Path(f"/proc/{pid}/status"))
+
+
+def list_descendants(root: int) -> list[tuple[int, str]]:
+    """Return id and command line of all processes below a process."""
+    found, level = [], [root]
+    while level:
+        pid = level.pop()
+        try:
+            children = [one for task in Path(f"/proc/{pid}/task").iterdir() for one in _children(task)]
+            found += [(int(one), Path(f"/proc/{one}/cmdline").read_text().replace("\0", " ")) for one in children]
+            level += map(int, children)
+        except OSError:
+            # The process has ended.
+            continue
+    return found
+
+
+def _children(task: Path) -> list[str]:
+    return (task / "children").read_text().split()

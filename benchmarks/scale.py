@@ -23,7 +23,7 @@ import click
 from benchmarks import graph_export
 from benchmarks.graph_export import EDGES
 from benchmarks.measure import machine_noise
-from benchmarks.memory_use import resident_bytes
+from benchmarks.memory_use import list_descendants, resident_bytes
 from benchmarks.report import rows_table, write_json
 from quiesce import RID, Client
 from quiesce.errors import QuiesceError
@@ -201,7 +201,7 @@ def measured() -> Iterator[Row]:
     def look() -> None:
         while not over.wait(0.5):
             sizes = {"node": [0], "others": [0]}
-            for pid, command in _below(os.getpid()):
+            for pid, command in list_descendants(os.getpid()):
                 sizes["node" if " node " in command else "others"].append(resident_bytes(pid))
             most["node"] = max(most["node"], *sizes["node"])
             most["others"] = max(most["others"], sum(sizes["others"]))
@@ -216,25 +216,6 @@ def measured() -> Iterator[Row]:
         over.set()
         watch.join()
         row["node MiB"], row["others MiB"] = most["node"] >> 20, most["others"] >> 20
-
-
-def _below(root: int) -> list[tuple[int, str]]:
-    """Return id and command line of all processes below a process."""
-    found, level = [], [root]
-    while level:
-        pid = level.pop()
-        try:
-            children = [one for task in Path(f"/proc/{pid}/task").iterdir() for one in _children(task)]
-            found += [(int(one), Path(f"/proc/{one}/cmdline").read_text().replace("\0", " ")) for one in children]
-            level += map(int, children)
-        except OSError:
-            # The process has ended.
-            continue
-    return found
-
-
-def _children(task: Path) -> list[str]:
-    return (task / "children").read_text().split()
 
 
 def _writes(client: Client, work: Callable[[], object]) -> list[float]:

@@ -8,6 +8,7 @@ import select
 import socket
 import ssl
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -50,6 +51,8 @@ class Proxy(ThreadingHTTPServer):
     """Passes requests to the server at `upstream`. With `tls`, it serves HTTPS. It also opens tunnels for CONNECT."""
 
     daemon_threads = True
+    # A reader opens many connections at once.
+    request_queue_size = 128
 
     def __init__(self, upstream: str, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -66,6 +69,10 @@ class Proxy(ThreadingHTTPServer):
         self.tunnel_ports: set[int] = set()
         # The requests that arrived: method, and path without the query.
         self.requests: list[tuple[str, str]] = []
+        # The lengths of the server's answers, without their headers.
+        self.answer_bytes: list[int] = []
+        # Each request waits this long, as if the server were far away.
+        self.delay_s = 0.0
         self._method = ""
         self._faults: deque[Fault] = deque()
         # The server has no space for packs. Small objects still fit.
@@ -119,6 +126,7 @@ class _Handler(BaseHTTPRequestHandler):
         if fault in _ANSWERS and fault is not Fault.ANSWER_REPLACED:
             self._refuse(fault)
             return
+        time.sleep(self.server.delay_s)
         upstream = http.client.HTTPConnection(self.server.upstream, timeout=60)
         try:
             upstream.request(self.command, self.path, body, dict(self.headers.items()))
@@ -130,6 +138,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         finally:
             upstream.close()
+        self.server.answer_bytes.append(len(data))
         if fault is Fault.ANSWER_REPLACED:
             self._refuse(fault)
             return

@@ -850,6 +850,20 @@ self._working.sessions._sessions = sessions._sessions
         changes={"checksum != row.checksum": "False"},
     ),
     Mutant(
+        "reads-are-not-planned",
+        breaks="P7: the restore of an incremental snapshot needs a request for each page",
+        kill="pytest tests/unit/quiesce_core/repository/test_recovery_point.py -k follow_the_packs",
+        where="quiesce_core.repository.pack_reads:plan_reads",
+        changes={"row.offset - reads[-1].end <= MAX_GAP_BYTES": "False"},
+    ),
+    Mutant(
+        "snapshot-file-brings-policies",
+        breaks="P14: a forged snapshot file creates policies in the restored cluster",
+        kill="pytest tests/unit/quiesce_core/repository/test_snapshot_file.py -k forged",
+        where="quiesce_core.repository.snapshot_file:_read_single_manifest",
+        changes={"manifest.policies is not None": "False"},
+    ),
+    Mutant(
         "old-record-stays-in-the-checksum",
         breaks="P5: after an update, no snapshot matches the checksums",
         kill="pytest tests/unit/nodes/state/test_checksums.py",

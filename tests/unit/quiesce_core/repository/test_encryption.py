@@ -232,6 +232,14 @@ def test_any_part_of_an_object_can_be_read(length: int, offset: int, count: int)
     assert store.get(info.name, length) == data
 
 
+def test_range_of_a_replaced_object_is_read_with_its_new_header() -> None:
+    store = build_in_memory_store()
+    for data in (os.urandom(70_000), os.urandom(70_000)):
+        store.inner.objects.clear()  # type: ignore[attr-defined]
+        store.put_if_absent("a", data)
+        assert store.get_range("a", 69_000, 10) == data[69_000:69_010]
+
+
 @given(LENGTHS.filter(bool), st.integers(0, 1 << 30))
 def test_a_shortened_object_is_refused(length: int, cut: int) -> None:
     store = build_in_memory_store()
