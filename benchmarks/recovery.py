@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from random import Random
@@ -125,7 +125,9 @@ def _watch_children(pid: int) -> Iterator[list[int]]:
 
     def take_samples() -> None:
         while not ended.wait(0.1):
-            samples.extend(resident_bytes(child) for child, _ in list_descendants(pid))
+            # A process may end meanwhile.
+            with suppress(OSError):
+                samples.extend(resident_bytes(child) for child, _ in list_descendants(pid))
 
     thread = threading.Thread(target=take_samples)
     thread.start()
