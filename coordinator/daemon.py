@@ -33,12 +33,14 @@ from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
 from coordinator.snapshots.copier import Copier
+from coordinator.snapshots.records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.transfer.process import Spool
 from coordinator.transfer.service import TRANSFER_SERVICE, TransferService
 from quiesce.client import AsyncAdmin, AsyncClient, AsyncUsers
+from quiesce.limits import SNAPSHOT_READ_CALLS
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     backup_pb2_grpc,
@@ -47,6 +49,7 @@ from quiesce.v1 import (
     policy_pb2_grpc,
     retention_pb2_grpc,
     snapshot_pb2_grpc,
+    snapshot_records_pb2_grpc,
     transfer_pb2_grpc,
 )
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -61,7 +64,7 @@ log = structlog.get_logger()
 
 SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE]
 # These work on every coordinator, not only on the leader.
-STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE]
+STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE]
 # The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
 # coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
 STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
@@ -239,6 +242,16 @@ async def _serve_cluster(
             idle_s=config.timeouts.stall_ms / 1000,
         )
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)
+        snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(
+            SnapshotRecordsService(
+                known_repositories=known_repositories,
+                locate=locate_repository,
+                fetch_members=client.admin.members,
+                address=address,
+            ),
+            # Readers that are slow to receive their answers must not delay the answers to operators.
+            server.create_separate_intake(SNAPSHOT_READ_CALLS),
+        )
 
         spaces = FreeSpaceReader(config.repositories)
 

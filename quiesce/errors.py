@@ -516,6 +516,18 @@ class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
     """There is no snapshot {snapshot_id} in repository {repository}. `quiesce snapshots` lists all snapshots."""
 
 
+class SnapshotDeleted(UnknownSnapshot):
+    """Snapshot {snapshot_id} is no longer in repository {repository}: it was deleted while you were reading it. Open
+    another snapshot. `quiesce snapshots pin` keeps a snapshot for as long as you need it.
+    """
+
+
+class SnapshotReadTimeout(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE):
+    """The coordinator could not read the snapshot from repository {repository} within {seconds:duration}. Try again.
+    `quiesce status` shows whether the repository hangs.
+    """
+
+
 class DamagedObject(QuiesceError, status=Status.DATA_LOSS):
     """Object {object} in repository {repository} is damaged: {detail}. Restore another snapshot, or use another copy of
     this snapshot.

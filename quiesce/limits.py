@@ -29,6 +29,14 @@ BATCHED_RESPONSE_BYTES = 32 << 10
 READ_RESPONSE_BYTES = 16 * MEBIBYTE
 # Seconds until an open view of the store ends, even if it is in use. An open view keeps deleted data on the disk.
 VIEW_S = 24 * 3_600
+# Reads of snapshots through a coordinator: calls that run at the same time for each repository, the seconds for one,
+# and the size at which its answer ends. Also the databases whose page tables a coordinator keeps in memory.
+SNAPSHOT_READS = 4
+SNAPSHOT_READ_S = 45
+SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
+OPEN_SNAPSHOT_DATABASES = 4
+# Such calls that are open at the same time, including those that wait.
+SNAPSHOT_READ_CALLS = 128
 # Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.
 RESPONSE_BYTES = 4 * MEBIBYTE
 
@@ -50,6 +58,8 @@ AUDIT_DAYS = 90
 # The entries that a daemon keeps while the cluster has no leader, and the kinds of refused calls that it counts apart.
 AUDIT_PENDING_ENTRIES = 1_000
 AUDIT_SOURCES = 100
+# Equal reads of a snapshot share one entry of the audit log for this many seconds.
+AUDIT_REPEAT_S = 600
 # The regular expression of a property counts as this many bytes of the definition.
 PATTERN_BYTES = 8 << 10
 # Existing records that one log entry adds to new indexes. Each takes 3 to 6 µs on every node, and

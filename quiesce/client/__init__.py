@@ -15,6 +15,7 @@ from quiesce.client.blocking import (
     Drills,
     Policies,
     Retention,
+    SnapshotRecords,
     Snapshots,
     Transfers,
     Users,
@@ -29,6 +30,7 @@ from quiesce.client.coordinator import (
     AsyncTransfers,
 )
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
+from quiesce.client.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
 
 __all__ = [
     "Admin",
@@ -40,6 +42,8 @@ __all__ = [
     "AsyncPolicies",
     "AsyncRetention",
     "AsyncScan",
+    "AsyncServedDatabase",
+    "AsyncSnapshotRecords",
     "AsyncSnapshots",
     "AsyncTransfers",
     "AsyncUsers",
@@ -53,6 +57,8 @@ __all__ = [
     "Policies",
     "Retention",
     "Scan",
+    "ServedDatabase",
+    "SnapshotRecords",
     "Snapshots",
     "Transfers",
     "Users",

@@ -25,6 +25,7 @@ from quiesce.client.coordinator import (
 )
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
+from quiesce.client.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.records import RID, Record
 from quiesce.rpc.credentials import Credentials, TokenSource
 
@@ -431,6 +432,19 @@ class Snapshots(CoordinatorClient[AsyncSnapshots]):
     explain = make_blocking_method(AsyncSnapshots.explain)
     confirm_new_history = make_blocking_method(AsyncSnapshots.confirm_new_history)
     hand_over = make_blocking_method(AsyncSnapshots.hand_over)
+
+
+class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
+    """The blocking form of AsyncSnapshotRecords."""
+
+    _async_class = AsyncSnapshotRecords
+
+    list = make_blocking_method(AsyncSnapshotRecords.list)
+
+    def open(self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = "") -> ServedDatabase:
+        """Return a database as it was in a snapshot. AsyncSnapshotRecords.open describes the arguments and errors."""
+        opening = self._async_client.open(snapshot_id, database, repository=repository, cluster_id=cluster_id)
+        return ServedDatabase(self._thread.run(opening), self._thread)
 
 
 class Policies(CoordinatorClient[AsyncPolicies]):

@@ -18,13 +18,12 @@ from quiesce.sql.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import ScriptSession, ScriptStep
-from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
 
 
-def query_point_database(database: PointDatabase, statement: str | Select) -> Generator[Row]:
-    """Yield the rows of a SELECT. They are those that a cluster would return after a restore.
+def query_point_database(database: PointDatabase, statement: object) -> Generator[Row]:
+    """Yield the rows of a SELECT, given as text or syntax tree. A restored cluster would return the same rows.
 
     Raises:
         SnapshotReadOnly: the statement changes something.

@@ -91,7 +91,12 @@ _UNAUDITED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE, RIGHT
 _RENEW_METHOD = "/quiesce.v1.Node/RenewDrain"
 # Its right is `read`, but its parts may be writes.
 _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
-_AUDITED_METHODS = {
+# A query makes thousands of these calls, so equal ones share an entry. They are unary: a caller who cancels one gets
+# nothing, whereas a cancelled stream would have delivered records and count as refused.
+_SNAPSHOT_READ_METHODS = {
+    f"/quiesce.v1.SnapshotRecords/{method}" for method in ("Open", "ReadPages", "Get", "ReadSegments")
+}
+_AUDITED_METHODS = _SNAPSHOT_READ_METHODS | {
     f"/quiesce.v1.{method}" for method in ("Users/LogIn", "Users/SetPassword", "Users/RevokeTokens", "Transfers/Export")
 }
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
@@ -418,10 +423,11 @@ class MethodAccess:
         )
         if self._authorizer is None or not is_audited:
             return handler
+        audit = self._authorizer.audit
         if inspect.isasyncgenfunction(handler):
 
             async def audit_stream_call(request: Any, context: Context) -> AsyncGenerator[Any]:
-                with self._audit_call(request, context):
+                with self._audit_call(audit, request, context):
                     async with aclosing(handler(request, context)) as responses:
                         async for response in responses:
                             yield response
@@ -429,13 +435,13 @@ class MethodAccess:
             return audit_stream_call
 
         async def audit_unary_call(request: Any, context: Context) -> Any:
-            with self._audit_call(request, context):
+            with self._audit_call(audit, request, context):
                 return await handler(request, context)
 
         return audit_unary_call
 
     @contextmanager
-    def _audit_call(self, request: Any, context: Context) -> Iterator[None]:
+    def _audit_call(self, audit: AuditTrail, request: Any, context: Context) -> Iterator[None]:
         caller, result = CALLER.get(), "CANCELLED"
         # Read the fields now, because the handler may change the request.
         subject_message = getattr(request, "spec", request)
@@ -462,10 +468,13 @@ class MethodAccess:
             chain = AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS
             # Lines with the event AUDIT are never dropped. So strangers must not be able to cause many.
             event = "call refused" if refused else AUDIT_EVENT
-            self._log.info(event, user=user, call=self._method, source=context.peer(), result=result, subject=subject)
-            if self._authorizer is not None and not is_redirected:
-                entry = self._build_audit_entry(context, user, result, chain=chain, subject=subject)
-                (self._authorizer.audit.count_refusal if refused else self._authorizer.audit.add)(entry)
+            entry = self._build_audit_entry(context, user, result, chain=chain, subject=subject)
+            if refused or self._method not in _SNAPSHOT_READ_METHODS or audit.note_first_of_its_kind(entry):
+                self._log.info(
+                    event, user=user, call=self._method, source=context.peer(), result=result, subject=subject
+                )
+                if not is_redirected:
+                    (audit.count_refusal if refused else audit.add)(entry)
 
 
 def hash_token(token: str) -> str:

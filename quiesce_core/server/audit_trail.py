@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import structlog
 
 from quiesce.errors import DeadlineExceeded, LevelTooLow, OutcomeUnknown
-from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_SOURCES
+from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.text import clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AppendAuditEntriesRequest, AuditEntry
 
@@ -55,6 +55,8 @@ class AuditTrail:
         self._now_ms = now_ms
         self._entries: deque[AuditEntry] = deque()
         self._refusals: dict[tuple[str, str, str, str], _Refusals] = {}
+        # When each kind of repeated call got its last entry, in Unix milliseconds. The oldest comes first.
+        self._recorded_ms: dict[tuple[object, ...], int] = {}
         # The request that is being sent.
         self._request: AppendAuditEntriesRequest | None = None
         self._added = asyncio.Event()
@@ -66,6 +68,18 @@ class AuditTrail:
             return
         self._entries.append(entry)
         self._added.set()
+
+    def note_first_of_its_kind(self, entry: AuditEntry) -> bool:
+        """Return whether a call needs an entry, because no equal call has got one within AUDIT_REPEAT_S."""
+        key, now_ms = (entry.user, entry.source, entry.call, *sorted(entry.subject.items())), self._now_ms()
+        if key in self._recorded_ms and 0 <= now_ms - self._recorded_ms[key] < AUDIT_REPEAT_S * 1_000:
+            return False
+        self._recorded_ms.pop(key, None)
+        self._recorded_ms[key] = now_ms
+        if len(self._recorded_ms) > AUDIT_PENDING_ENTRIES:
+            # A call that is forgotten gets an entry too many, never one too few.
+            del self._recorded_ms[next(iter(self._recorded_ms))]
+        return True
 
     def count_refusal(self, entry: AuditEntry) -> None:
         """Add a refused call. Equal ones get one entry per minute, so that a stranger cannot fill the log."""

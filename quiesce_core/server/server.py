@@ -78,7 +78,7 @@ class RpcServer:
         self._server = grpc.aio.server(options=[*SERVER_OPTIONS, connections])
         self.authorizer = make_authorizer()
         self.requests = RequestCounts()
-        self.grpc = self.create_admission_control(max_calls=OPEN_CALLS, refusal=self._build_overload_error).as_server
+        self.grpc = self.create_separate_intake(OPEN_CALLS)
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()
@@ -86,6 +86,10 @@ class RpcServer:
     def create_admission_control(self, **options: Any) -> AdmissionControl:
         """Return an intake with separate limits. The options are those of `AdmissionControl`."""
         return AdmissionControl(self._server, authorizer=self.authorizer, requests=self.requests, **options)
+
+    def create_separate_intake(self, max_calls: int) -> grpc.aio.Server:
+        """Return a server for services whose open calls and unsent answers are limited apart from all others."""
+        return self.create_admission_control(max_calls=max_calls, refusal=self._build_overload_error).as_server
 
     def _build_overload_error(self, open_calls: int) -> ServerOverloaded:
         detail = f"{open_calls} calls are open, and some of them wait for their requests to arrive"

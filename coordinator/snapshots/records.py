@@ -1,0 +1,386 @@
+"""Serves the records of snapshots to users who may read them, and have no credentials for the repository.
+
+Each call is complete in itself, and reads a bounded part. So there are no sessions, and any coordinator can answer.
+The coordinator runs no SQL. See docs/decisions/0113-the-coordinator-serves-snapshot-records.md.
+"""
+
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Protocol, TypeVar
+
+import msgspec
+from google.protobuf.message import Message
+
+from coordinator.repositories.access import Repositories, RepositoryThreads, require_snapshot_id
+from coordinator.repositories.known_repositories import KnownRepositories
+from quiesce.errors import (
+    DamagedObject,
+    InvalidRequest,
+    NotAllowed,
+    ServerOverloaded,
+    SnapshotDeleted,
+    SnapshotReadTimeout,
+    UnknownSnapshot,
+)
+from quiesce.limits import (
+    GET_IDS,
+    OPEN_SNAPSHOT_DATABASES,
+    READ_RESPONSE_BYTES,
+    SNAPSHOT_READ_BYTES,
+    SNAPSHOT_READ_S,
+    SNAPSHOT_READS,
+)
+from quiesce.v1 import snapshot_records_pb2 as messages
+from quiesce.v1.access_pb2 import RIGHT_RESTORE
+from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
+from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
+from quiesce_core.repository import Repository
+from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase, select_leading_rows
+from quiesce_core.repository.removal import has_snapshot
+from quiesce_core.server.access import CALLER, format_roles_with_right
+from quiesce_core.server.admission import get_max_response_bytes, paginate
+from quiesce_core.server.calls import Context
+from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import LATEST, TableSummary, Totals, encode_manifest
+
+SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
+# A call that has waited this long for its turn is refused, and the client repeats it.
+_QUEUE_S = 5.0
+_RETRY_MS = 300
+# A database that no call has used for this time is closed.
+_IDLE_S = 60.0
+# The tag and the length of an item in a list, and the other fields of an answer.
+_ITEM_BYTES, _RESPONSE_BYTES = 5, 16
+
+Result = TypeVar("Result")
+Item = TypeVar("Item", bound=Message)
+
+
+class _DatabaseRequest(Protocol):
+    repository: str
+    snapshot_id: str
+    database: str
+
+
+@dataclass(slots=True)
+class _OpenDatabase:
+    point: RecoveryPoint
+    database: SnapshotDatabase
+    idle_timer: asyncio.TimerHandle | None = None
+
+
+class SnapshotRecordsService(SnapshotRecordsServicer):
+    """Implements `SnapshotRecords` of snapshot_records.proto.
+
+    Args:
+        known_repositories: opens the repositories.
+        locate: returns the address of the repository that a request names.
+        fetch_members: asks the cluster for its members, name and ancestors.
+        address: the address of this coordinator, for errors.
+    """
+
+    def __init__(
+        self,
+        *,
+        known_repositories: KnownRepositories,
+        locate: Callable[[str], str],
+        fetch_members: Callable[[], Awaitable[MemberList]],
+        address: str,
+    ) -> None:
+        # Readers have threads of their own, so that they cannot delay retention, drills or the commands of operators.
+        self._threads = RepositoryThreads(known_repositories)
+        self._repositories = Repositories(self._threads)
+        self._locate = locate
+        self._fetch_members = fetch_members
+        self._address = address
+        # A service lives no longer than its cluster, so this never changes.
+        self._lineage: Lineage | None = None
+        self._slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SNAPSHOT_READS))
+        # By repository, snapshot and name. The database that was used last comes last.
+        self._open_databases: dict[tuple[str, str, str], _OpenDatabase] = {}
+
+    async def List(
+        self, request: messages.ListReadableSnapshotsRequest, context: Context
+    ) -> messages.ListReadableSnapshotsResponse:
+        """List the snapshots of this cluster, with the databases that the caller may read."""
+        location, lineage, caller = self._locate(request.repository), await self._fetch_lineage(), CALLER.get()
+
+        def list_readable(repository: Repository) -> messages.ListReadableSnapshotsResponse:
+            CALLER.set(caller)
+            # A snapshot with a damaged manifest cannot be read. `Snapshots.List` reports it.
+            manifests = reversed(repository.list_snapshots(lambda _: None))
+            snapshots = (_describe_snapshot(manifest) for manifest in manifests if is_own_snapshot(lineage, manifest))
+            readable = (snapshot for snapshot in snapshots if snapshot.databases)
+            page_items, token = paginate(request, readable, lambda snapshot: snapshot.id)
+            return messages.ListReadableSnapshotsResponse(snapshots=page_items, next_page_token=token)
+
+        return await self._run_in_slot(location, lambda: self._threads.run_with_repository(location, list_readable))
+
+    async def Open(
+        self, request: messages.OpenSnapshotDatabaseRequest, context: Context
+    ) -> messages.OpenSnapshotDatabaseResponse:
+        """Find a snapshot, and return the definition of a database."""
+        location, lineage = self._locate(request.repository), await self._fetch_lineage()
+        snapshot_id = require_snapshot_id(request.snapshot_id)
+
+        async def find_manifest() -> Manifest:
+            if snapshot_id == LATEST and not request.cluster_id:
+                return await self._repositories.find_latest_in_history(location, lineage)
+            return await self._threads.run_with_repository(
+                location, lambda repository: repository.find_snapshot(snapshot_id, request.cluster_id)
+            )
+
+        manifest = await self._run_in_slot(location, find_manifest)
+        request.snapshot_id, snapshot = manifest.snapshot_id, _describe_snapshot(manifest)
+        return await self._read(
+            request,
+            lambda opened: messages.OpenSnapshotDatabaseResponse(
+                snapshot=snapshot,
+                database=opened.database.definition,
+                manifest=encode_manifest(_reduce_manifest(manifest, request.database)),
+            ),
+        )
+
+    async def ListPages(
+        self, request: messages.ListSnapshotPagesRequest, context: Context
+    ) -> messages.ListSnapshotPagesResponse:
+        """Return the next pages of a database."""
+
+        def list_pages(opened: _OpenDatabase) -> messages.ListSnapshotPagesResponse:
+            pages = opened.database.list_pages()
+            remaining = islice(pages, min(request.skip, len(pages)), None)
+            summaries = (messages.SnapshotPage(**page._asdict()) for page in remaining)
+            return messages.ListSnapshotPagesResponse(pages=_fill_response(request, summaries), total=len(pages))
+
+        return await self._read(request, list_pages)
+
+    async def ReadPages(
+        self, request: messages.ReadSnapshotPagesRequest, context: Context
+    ) -> messages.SnapshotRecordList:
+        """Return the next records of some pages."""
+
+        def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
+            places = ((page.cluster, page.page) for page in request.pages)
+            records = opened.database.read_record_range(places, request.skip, _get_budget_bytes(request))
+            return messages.SnapshotRecordList(records=_fill_response(request, records))
+
+        return await self._read(request, read_pages)
+
+    async def Get(self, request: messages.GetSnapshotRecordsRequest, context: Context) -> messages.SnapshotRecordList:
+        """Return records by their ids."""
+        if len(request.ids) > GET_IDS:
+            raise InvalidRequest(detail=f"it has {len(request.ids):,} record ids, and the limit is {GET_IDS:,}")
+
+        def get_records(opened: _OpenDatabase) -> messages.SnapshotRecordList:
+            ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
+            return messages.SnapshotRecordList(records=opened.database.get_records(ids, READ_RESPONSE_BYTES))
+
+        return await self._read(request, get_records)
+
+    async def ReadSegments(
+        self, request: messages.ReadSnapshotSegmentsRequest, context: Context
+    ) -> messages.ReadSnapshotSegmentsResponse:
+        """Return the next segments of a database."""
+
+        def read_segments(opened: _OpenDatabase) -> messages.ReadSnapshotSegmentsResponse:
+            rows = opened.point.list_rows(request.database)
+            selected = select_leading_rows(rows[request.skip :], _get_budget_bytes(request))
+            segments = map(_segment_to_message, opened.point.read_segments(selected))
+            return messages.ReadSnapshotSegmentsResponse(segments=_fill_response(request, segments), total=len(rows))
+
+        return await self._read(request, read_segments)
+
+    async def _read(self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result]) -> Result:
+        """Check the caller's right to the snapshot, and call `read` in a thread.
+
+        The guard of the server has checked the right to the database, by its name.
+
+        Raises:
+            SnapshotDeleted: the snapshot does not exist after the read. Its objects may be gone too, which is no damage.
+        """
+        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        if snapshot_id == LATEST:
+            raise InvalidRequest(detail="`latest` can change between two calls; use the snapshot id that Open returns")
+        if not request.database:
+            raise InvalidRequest(detail="the database name is missing")
+        deleted_error = SnapshotDeleted(snapshot_id=snapshot_id, repository=location)
+
+        def read_and_check(opened: _OpenDatabase) -> Result:
+            try:
+                result = read(opened)
+            except DamagedObject:
+                if has_snapshot(opened.point.repository, snapshot_id):
+                    raise
+                raise deleted_error from None
+            if not has_snapshot(opened.point.repository, snapshot_id):
+                raise deleted_error
+            return result
+
+        async def open_and_read() -> Result:
+            try:
+                opened = await self._open_database(location, snapshot_id, request.database)
+            except UnknownSnapshot:
+                raise deleted_error from None
+            return await self._threads.run(location, lambda: read_and_check(opened))
+
+        return await self._run_in_slot(location, open_and_read)
+
+    async def _open_database(self, location: str, snapshot_id: str, name: str) -> _OpenDatabase:
+        """Return an open database, if the caller may read its snapshot. Raises NotAllowed."""
+        # The databases of one snapshot share its page table.
+        points = (other.point for key, other in self._open_databases.items() if key[:2] == (location, snapshot_id))
+        point = next(points, None)
+        manifest = point.manifest if point else await self._repositories.find_manifest(location, snapshot_id)
+        _authorize_snapshot(await self._fetch_lineage(), manifest)
+
+        def open_in_repository(repository: Repository) -> _OpenDatabase:
+            own_point = point or RecoveryPoint(repository, manifest)
+            return _OpenDatabase(own_point, own_point.open_database(name))
+
+        key = location, snapshot_id, name
+        opened = self._open_databases.get(key) or await self._threads.run_with_repository(location, open_in_repository)
+        self._close_database(key)
+        self._open_databases[key] = opened
+        opened.idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close_database, key)
+        if len(self._open_databases) > OPEN_SNAPSHOT_DATABASES:
+            self._close_database(next(iter(self._open_databases)))
+        return opened
+
+    def _close_database(self, key: tuple[str, str, str]) -> None:
+        opened = self._open_databases.pop(key, None)
+        if opened is not None and opened.idle_timer is not None:
+            opened.idle_timer.cancel()
+
+    async def _run_in_slot(self, location: str, work: Callable[[], Awaitable[Result]]) -> Result:
+        """Wait for one of the repository's slots, and return the result of `work`.
+
+        Raises:
+            ServerOverloaded: no slot became free.
+            SnapshotReadTimeout: the work takes too long.
+        """
+        slots = self._slots[location]
+        try:
+            async with asyncio.timeout(_QUEUE_S):
+                await slots.acquire()
+        except TimeoutError:
+            self._threads.check_not_stalled(location)
+            detail = f"{SNAPSHOT_READS} other calls read snapshots in this repository"
+            raise ServerOverloaded(address=self._address, detail=detail, retry_ms=_RETRY_MS) from None
+
+        def release_slot(ended: asyncio.Future[Result]) -> None:
+            slots.release()
+            with contextlib.suppress(asyncio.CancelledError):
+                # The caller may have gone. Without this, asyncio would log the error.
+                ended.exception()
+
+        # A thread cannot be cancelled. It keeps its slot, so that callers who give up cannot use more memory.
+        task = asyncio.ensure_future(work())
+        task.add_done_callback(release_slot)
+        if not (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
+            raise SnapshotReadTimeout(repository=location, seconds=SNAPSHOT_READ_S)
+        return task.result()
+
+    async def _fetch_lineage(self) -> Lineage:
+        if self._lineage is None:
+            self._lineage = Lineage.from_member_list(await self._fetch_members())
+        return self._lineage
+
+
+def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:
+    """Return whether the rights of a cluster's users apply to a snapshot.
+
+    Production is an ancestor of its staging cluster, but has another name. Its snapshots may have databases that the
+    restore has left out.
+    """
+    has_own_name = manifest.cluster_id == lineage.cluster_id or Lineage.from_manifest(manifest).name == lineage.name
+    return has_own_name and lineage.includes(manifest)
+
+
+def _authorize_snapshot(lineage: Lineage, manifest: Manifest) -> None:
+    """Raise NotAllowed for a snapshot of another cluster, unless the caller could also recover it into this one."""
+    caller = CALLER.get()
+    if caller is not None and RIGHT_RESTORE not in caller.rights and not is_own_snapshot(lineage, manifest):
+        roles = format_roles_with_right(RIGHT_RESTORE)
+        raise NotAllowed(
+            user=caller.name, right=f"restore (roles with it: {roles}), to read a snapshot of another cluster"
+        )
+
+
+def _describe_snapshot(manifest: Manifest) -> messages.ReadableSnapshot:
+    caller, names = CALLER.get(), (database.name for database in manifest.databases)
+    return messages.ReadableSnapshot(
+        id=manifest.snapshot_id,
+        log_position=CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
+        cluster_id=manifest.cluster_id,
+        cluster_name=Lineage.from_manifest(manifest).name,
+        databases=[name for name in names if caller is None or caller.can_use_database(name)],
+        complete=manifest.complete,
+    )
+
+
+def _reduce_manifest(manifest: Manifest, name: str) -> Manifest:
+    """Return what a reader of one database may know of a manifest. A new field stays secret until it is added here."""
+    source = manifest.source
+    if source is not None:
+        indexes = [index for index in source.unbuilt_indexes if index.database == name]
+        source = msgspec.structs.replace(source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
+    no_digest = "0" * 64
+    return Manifest(
+        snapshot_id=manifest.snapshot_id,
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        ancestors=manifest.ancestors,
+        authority_fingerprints=manifest.authority_fingerprints,
+        node_id=manifest.node_id,
+        log_position=manifest.log_position,
+        started_ms=manifest.started_ms,
+        ended_ms=manifest.ended_ms,
+        software=manifest.software,
+        source=source,
+        databases=[database for database in manifest.databases if database.name == name],
+        complete=False,
+        content_id=no_digest,
+        table=TableSummary(no_digest, 0, 0),
+        packs=[],
+        totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
+        base=None,
+    )
+
+
+def _segment_to_message(segment: Segment) -> messages.SnapshotSegment:
+    row = segment.row
+    return messages.SnapshotSegment(
+        cluster=row.cluster,
+        page=row.page,
+        segment=row.segment,
+        digest=row.digest,
+        records=row.records,
+        raw_length=row.raw_length,
+        stamp=row.stamp,
+        checksum=row.checksum,
+        frame=segment.frame,
+    )
+
+
+def _get_budget_bytes(request: object) -> int:
+    return min(get_max_response_bytes(request), SNAPSHOT_READ_BYTES) - _RESPONSE_BYTES
+
+
+def _fill_response(request: object, items: Iterable[Item]) -> Iterator[Item]:
+    """Yield the first item, and the next ones as long as they fit into the answer."""
+    free_bytes = _get_budget_bytes(request)
+    for number, item in enumerate(items):
+        free_bytes -= item.ByteSize() + _ITEM_BYTES
+        if number and free_bytes < 0:
+            return
+        yield item

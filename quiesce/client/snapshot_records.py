@@ -1,0 +1,224 @@
+"""Reads the records of snapshots through a coordinator, without the credentials of the repository.
+
+`AsyncSnapshotRecords.open` returns a database as it was in one snapshot. SQL on it runs in this process.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from quiesce.client.connections import Request, Response
+from quiesce.client.coordinator import AsyncCoordinatorClient
+from quiesce.errors import AnswerTooLarge, DeadlineExceeded, NoAnswer, QuiesceError
+from quiesce.limits import MESSAGE_BYTES
+from quiesce.records import arguments
+from quiesce.records.point_database import PageSummary
+from quiesce.v1 import record_pb2, snapshot_records_pb2_grpc
+from quiesce.v1 import snapshot_records_pb2 as messages
+
+if TYPE_CHECKING:
+    from grpc.aio import UnaryUnaryMultiCallable
+
+    from quiesce.client.statements import CoroutineRunner
+    from quiesce.sql.rows import Row
+    from quiesce.sql.syntax import Select
+    from quiesce.v1.database_pb2 import Database
+    from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsAsyncStub
+
+_OPERATION = "reading the snapshot"
+# Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
+_FIRST_PAGES, _MAX_PAGES = 4, 1_024
+# Each id may be in a page of its own, and the coordinator must fetch all of them before its deadline.
+_IDS_PER_CALL = 1_000
+
+
+class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.SnapshotRecordsAsyncStub"]):
+    """A client for the records in snapshots. An empty `repository` is the coordinator's default."""
+
+    _make_stub = snapshot_records_pb2_grpc.SnapshotRecordsStub
+    _timeout_s = 120.0
+
+    async def list(self, repository: str = "") -> builtins.list[messages.ReadableSnapshot]:
+        """Return the snapshots of this cluster, newest first, with the databases that the user may read."""
+        request = arguments.build_message(messages.ListReadableSnapshotsRequest, repository=repository)
+        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the snapshots")
+        return [snapshot for page in pages for snapshot in page.snapshots]
+
+    async def open(
+        self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = ""
+    ) -> AsyncServedDatabase:
+        """Return a database as it was in a snapshot. It can be used until this client is closed.
+
+        Args:
+            snapshot_id: the id, or `latest` for the newest snapshot of all databases. Later backups change nothing.
+            database: the name of the database in the snapshot.
+            repository: the name of the repository in the coordinator's configuration.
+            cluster_id: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
+
+        Raises:
+            UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
+            NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
+        """
+        request = arguments.build_message(
+            messages.OpenSnapshotDatabaseRequest,
+            repository=repository,
+            snapshot_id=snapshot_id,
+            database=arguments.check_database_name(database),
+            cluster_id=cluster_id,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        return AsyncServedDatabase(self, repository, await self._call(lambda stub: stub.Open, request))
+
+    async def _call(
+        self,
+        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+    ) -> Response:
+        try:
+            return await self._call_with_failover(select_method, request, _OPERATION)
+        except DeadlineExceeded as error:
+            # A read changes nothing, so its outcome is not in doubt.
+            raise NoAnswer(addresses=", ".join(self._addresses), **error.fields) from None
+
+
+class AsyncServedDatabase:
+    """A database as it was in one snapshot. Its reads raise SnapshotDeleted after the snapshot was deleted.
+
+    Attributes:
+        snapshot: the id, the log position with its time, and the cluster of the snapshot.
+        definition: the schema, with the numbers of records.
+        manifest: the snapshot's manifest, reduced to this database.
+    """
+
+    def __init__(
+        self, client: AsyncSnapshotRecords, repository: str, response: messages.OpenSnapshotDatabaseResponse
+    ) -> None:
+        self.snapshot = response.snapshot
+        self.definition = response.database
+        self.manifest = response.manifest
+        self._client = client
+        self._repository = repository
+
+    async def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> AsyncGenerator[Row, None]:
+        """Run a SELECT as `AsyncClient.query` does. A snapshot has no indexes, so a condition scans its class.
+
+        Raises:
+            SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
+        """
+        # The SQL engine takes long to import.
+        from quiesce.client.statements import StatementThread
+
+        thread = StatementThread()
+        blocking = ServedDatabase(self, thread)
+        async with contextlib.aclosing(
+            thread.stream_rows(lambda: blocking.query(statement, *values, **parameters))
+        ) as rows:
+            async for row in rows:
+                yield row
+
+    async def _call(
+        self,
+        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+    ) -> Response:
+        """Send a request about this database."""
+        addressed: Any = request
+        addressed.repository, addressed.snapshot_id = self._repository, self.snapshot.id
+        addressed.database, addressed.max_response_bytes = self.definition.name, MESSAGE_BYTES
+        return await self._client._call(select_method, request)  # noqa: SLF001  one library
+
+
+class ServedDatabase:
+    """The blocking form of AsyncServedDatabase. It is also a `PointDatabase`, for comparisons and snapshot files."""
+
+    def __init__(self, database: AsyncServedDatabase, loop: CoroutineRunner) -> None:
+        self.snapshot = database.snapshot
+        self.definition: Database = database.definition
+        self.manifest = database.manifest
+        self._database = database
+        self._loop = loop
+        self._pages: list[PageSummary] | None = None
+
+    def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> Generator[Row]:
+        """Run a SELECT, and yield its rows. AsyncServedDatabase.query describes the errors."""
+        from quiesce.client.statements import parse_argument
+        from quiesce.sql.point_queries import query_point_database
+
+        return query_point_database(self, parse_argument(statement, values, parameters))
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return the pages that have records, in the order of their record ids."""
+        pages: list[PageSummary] = []
+        while self._pages is None:
+            response = self._call(lambda stub: stub.ListPages, messages.ListSnapshotPagesRequest(skip=len(pages)))
+            pages += (PageSummary(page.cluster, page.page, page.digest, page.records) for page in response.pages)
+            if len(pages) >= response.total:
+                self._pages = pages
+        return self._pages
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[record_pb2.Record]]:
+        """Yield the records of pages. `PointDatabase.read_pages` has the details."""
+        unrequested, pending = iter(pages), deque[PageSummary]()
+        # The number of records of the first pending page that were already yielded.
+        done, page_count = 0, _FIRST_PAGES
+        while True:
+            pending += islice(unrequested, page_count - len(pending))
+            if not pending:
+                return
+            places = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
+            request = messages.ReadSnapshotPagesRequest(pages=places, skip=done)
+            records = self._call(lambda stub: stub.ReadPages, request).records
+            if not records:
+                raise QuiesceError(detail=f"the coordinator has sent no record of page {pending[0][:2]}")
+            start = 0
+            while start < len(records):
+                batch = records[start : start + pending[0].records - done]
+                start, done = start + len(batch), done + len(batch)
+                if done == pending[0].records:
+                    pending.popleft()
+                    done = 0
+                yield batch
+            page_count = min(2 * page_count, _MAX_PAGES)
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
+        """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
+        wanted = [(cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64]
+        # In this order, the ids of a page are in the same call.
+        distinct = sorted(set(wanted))
+        records = {
+            (record.cluster, record.position): record
+            for start in range(0, len(distinct), _IDS_PER_CALL)
+            for record in self._fetch_records(distinct[start : start + _IDS_PER_CALL])
+        }
+        return [records[rid] for rid in wanted if rid in records]
+
+    def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[record_pb2.Record]:
+        record_ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
+        try:
+            return self._call(lambda stub: stub.Get, messages.GetSnapshotRecordsRequest(ids=record_ids)).records
+        except AnswerTooLarge:
+            if len(ids) == 1:
+                raise
+        return [*self._fetch_records(ids[: len(ids) // 2]), *self._fetch_records(ids[len(ids) // 2 :])]
+
+    def read_segments(self) -> Iterator[messages.SnapshotSegment]:
+        """Yield everything that the snapshot has of this database, as it is stored, in the order of the page table."""
+        done = 0
+        while True:
+            response = self._call(lambda stub: stub.ReadSegments, messages.ReadSnapshotSegmentsRequest(skip=done))
+            yield from response.segments
+            done += len(response.segments)
+            if done >= response.total:
+                return
+
+    def _call(
+        self,
+        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
+        request: Request,
+    ) -> Response:
+        return self._loop.run(self._database._call(select_method, request))  # noqa: SLF001  one library
