@@ -360,6 +360,12 @@ class UnknownDatabase(NotApplied, status=Status.NOT_FOUND):
     """There is no database `{database}`. `quiesce databases` lists all databases."""
 
 
+class DatabaseNotInSnapshot(UnknownDatabase):
+    """There is no database `{database}` in snapshot {snapshot_id}. `quiesce snapshots` lists the databases of each
+    snapshot.
+    """
+
+
 class DatabaseExists(NotApplied, status=Status.ALREADY_EXISTS):
     """Database `{database}` already exists. Choose another name, or drop the database first."""
 
@@ -1040,6 +1046,10 @@ class InvalidOption(InvalidRequest, status=Status.INVALID_ARGUMENT):
 
 class ExportsDiffer(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.DIFFERENT):
     """{left} and {right} are different. Differences: {count}."""
+
+
+class DatabasesDiffer(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.DIFFERENT):
+    """The two states of database `{database}` are different. Differences: {count}."""
 
 
 def list_error_classes() -> list[type[QuiesceError]]:

@@ -177,6 +177,8 @@ STATUS_POLICIES = 50
 # The rows of a query in it, and the vertices of a graph.
 STATUS_ROWS = 1_000
 STATUS_VERTICES = 300
+# The records of a class, and the changes of the schema, that it shows for a comparison with a snapshot.
+STATUS_DIFFERENCES = 50
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES),

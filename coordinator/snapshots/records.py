@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -23,6 +25,7 @@ from google.protobuf.message import Message
 from coordinator.repositories.access import Repositories, RepositoryThreads, require_snapshot_id
 from coordinator.repositories.known_repositories import KnownRepositories
 from quiesce.errors import (
+    AnswerTooLarge,
     DamagedObject,
     InvalidRequest,
     NotAllowed,
@@ -44,14 +47,15 @@ from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
-from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase, select_leading_rows
+from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase
 from quiesce_core.repository.removal import has_snapshot
-from quiesce_core.server.access import CALLER, format_roles_with_right
+from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST, TableSummary, Totals, encode_manifest
+from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
 # A call that has waited this long for its turn is refused, and the client repeats it.
@@ -61,6 +65,11 @@ _RETRY_MS = 300
 _IDLE_S = 60.0
 # The tag and the length of an item in a list, and the other fields of an answer.
 _ITEM_BYTES, _RESPONSE_BYTES = 5, 16
+# A small segment counts as this much, because it may need a request of its own.
+_MIN_ROW_BYTES = 8 << 10
+# The pages that one call of Get may read. The records of its answer are in memory before their size is known.
+_GET_PAGES_BYTES = 2 * READ_RESPONSE_BYTES
+_get_page = attrgetter("cluster", "page")
 
 Result = TypeVar("Result")
 Item = TypeVar("Item", bound=Message)
@@ -76,7 +85,15 @@ class _DatabaseRequest(Protocol):
 class _OpenDatabase:
     point: RecoveryPoint
     database: SnapshotDatabase
+    # The rows of the database in the page table.
+    rows: list[SegmentRow]
     idle_timer: asyncio.TimerHandle | None = None
+
+    def find_rows(self, pages: Iterable[tuple[int, int]]) -> Iterator[SegmentRow]:
+        """Yield the rows of some pages, each given by its record cluster and its number."""
+        for page in pages:
+            start, end = (search(self.rows, page, key=_get_page) for search in (bisect_left, bisect_right))
+            yield from self.rows[start:end]
 
 
 class SnapshotRecordsService(SnapshotRecordsServicer):
@@ -109,6 +126,12 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         # By repository, snapshot and name. The database that was used last comes last.
         self._open_databases: dict[tuple[str, str, str], _OpenDatabase] = {}
 
+    async def ListRepositories(
+        self, request: messages.ListRepositoryNamesRequest, context: Context
+    ) -> messages.ListRepositoryNamesResponse:
+        """Return the names of the repositories."""
+        return messages.ListRepositoryNamesResponse(names=list(self._threads.known_repositories.configured))
+
     async def List(
         self, request: messages.ListReadableSnapshotsRequest, context: Context
     ) -> messages.ListReadableSnapshotsResponse:
@@ -116,10 +139,11 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         location, lineage, caller = self._locate(request.repository), await self._fetch_lineage(), CALLER.get()
 
         def list_readable(repository: Repository) -> messages.ListReadableSnapshotsResponse:
-            CALLER.set(caller)
             # A snapshot with a damaged manifest cannot be read. `Snapshots.List` reports it.
             manifests = reversed(repository.list_snapshots(lambda _: None))
-            snapshots = (_describe_snapshot(manifest) for manifest in manifests if is_own_snapshot(lineage, manifest))
+            snapshots = (
+                _describe_snapshot(manifest, caller) for manifest in manifests if is_own_snapshot(lineage, manifest)
+            )
             readable = (snapshot for snapshot in snapshots if snapshot.databases)
             page_items, token = paginate(request, readable, lambda snapshot: snapshot.id)
             return messages.ListReadableSnapshotsResponse(snapshots=page_items, next_page_token=token)
@@ -141,7 +165,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             )
 
         manifest = await self._run_in_slot(location, find_manifest)
-        request.snapshot_id, snapshot = manifest.snapshot_id, _describe_snapshot(manifest)
+        request.snapshot_id, snapshot = manifest.snapshot_id, _describe_snapshot(manifest, CALLER.get())
         return await self._read(
             request,
             lambda opened: messages.OpenSnapshotDatabaseResponse(
@@ -170,8 +194,13 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         """Return the next records of some pages."""
 
         def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
-            places = ((page.cluster, page.page) for page in request.pages)
-            records = opened.database.read_record_range(places, request.skip, _get_budget_bytes(request))
+            rows, skip = opened.find_rows(map(_get_page, request.pages)), request.skip
+            # A page can have gigabytes, so the segments of earlier answers are not read again.
+            while (first_row := next(rows, None)) is not None and skip >= first_row.records:
+                skip -= first_row.records
+            if first_row is None:
+                return messages.SnapshotRecordList()
+            records = islice(opened.point.read_records(_take_rows(request, chain([first_row], rows))), skip, None)
             return messages.SnapshotRecordList(records=_fill_response(request, records))
 
         return await self._read(request, read_pages)
@@ -183,7 +212,12 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         def get_records(opened: _OpenDatabase) -> messages.SnapshotRecordList:
             ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
-            return messages.SnapshotRecordList(records=opened.database.get_records(ids, READ_RESPONSE_BYTES))
+            rows = opened.find_rows({(cluster, position // PAGE_POSITIONS) for cluster, position in ids})
+            if len(ids) <= 1 or sum(max(row.raw_length, _MIN_ROW_BYTES) for row in rows) <= _GET_PAGES_BYTES:
+                response = messages.SnapshotRecordList(records=opened.database.get_records(ids))
+                if response.ByteSize() <= READ_RESPONSE_BYTES:
+                    return response
+            raise AnswerTooLarge(records=len(ids), limit=READ_RESPONSE_BYTES)
 
         return await self._read(request, get_records)
 
@@ -193,8 +227,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         """Return the next segments of a database."""
 
         def read_segments(opened: _OpenDatabase) -> messages.ReadSnapshotSegmentsResponse:
-            rows = opened.point.list_rows(request.database)
-            selected = select_leading_rows(rows[request.skip :], _get_budget_bytes(request))
+            rows = opened.rows
+            selected = _take_rows(request, islice(rows, min(request.skip, len(rows)), None))
             segments = map(_segment_to_message, opened.point.read_segments(selected))
             return messages.ReadSnapshotSegmentsResponse(segments=_fill_response(request, segments), total=len(rows))
 
@@ -206,7 +240,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         The guard of the server has checked the right to the database, by its name.
 
         Raises:
-            SnapshotDeleted: the snapshot does not exist after the read. Its objects may be gone too, which is no damage.
+            SnapshotDeleted: the snapshot does not exist after the read. Missing objects are no damage then.
         """
         location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
         if snapshot_id == LATEST:
@@ -245,7 +279,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
             own_point = point or RecoveryPoint(repository, manifest)
-            return _OpenDatabase(own_point, own_point.open_database(name))
+            return _OpenDatabase(own_point, own_point.open_database(name), own_point.list_rows(name))
 
         key = location, snapshot_id, name
         opened = self._open_databases.get(key) or await self._threads.run_with_repository(location, open_in_repository)
@@ -316,8 +350,8 @@ def _authorize_snapshot(lineage: Lineage, manifest: Manifest) -> None:
         )
 
 
-def _describe_snapshot(manifest: Manifest) -> messages.ReadableSnapshot:
-    caller, names = CALLER.get(), (database.name for database in manifest.databases)
+def _describe_snapshot(manifest: Manifest, caller: Caller | None) -> messages.ReadableSnapshot:
+    names = (database.name for database in manifest.databases)
     return messages.ReadableSnapshot(
         id=manifest.snapshot_id,
         log_position=CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
@@ -372,15 +406,23 @@ def _segment_to_message(segment: Segment) -> messages.SnapshotSegment:
     )
 
 
-def _get_budget_bytes(request: object) -> int:
-    return min(get_max_response_bytes(request), SNAPSHOT_READ_BYTES) - _RESPONSE_BYTES
+def _take_rows(request: object, rows: Iterable[SegmentRow]) -> Iterator[SegmentRow]:
+    """Yield the rows whose segments are enough for one answer."""
+    return _take_within_budget(request, rows, lambda row: max(row.raw_length, _MIN_ROW_BYTES))
 
 
 def _fill_response(request: object, items: Iterable[Item]) -> Iterator[Item]:
-    """Yield the first item, and the next ones as long as they fit into the answer."""
-    free_bytes = _get_budget_bytes(request)
+    """Yield the items that fit into one answer."""
+    return _take_within_budget(request, items, lambda item: item.ByteSize() + _ITEM_BYTES)
+
+
+def _take_within_budget(
+    request: object, items: Iterable[Result], get_bytes: Callable[[Result], int]
+) -> Iterator[Result]:
+    """Yield the first item, and the next ones until they exceed the size of an answer."""
+    free_bytes = min(get_max_response_bytes(request), SNAPSHOT_READ_BYTES) - _RESPONSE_BYTES
     for number, item in enumerate(items):
-        free_bytes -= item.ByteSize() + _ITEM_BYTES
+        free_bytes -= get_bytes(item)
         if number and free_bytes < 0:
             return
         yield item

@@ -7,6 +7,7 @@ import functools
 import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager
 from contextvars import Context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
@@ -31,6 +32,7 @@ from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
     from quiesce.client.transactions import Transaction
+    from quiesce.sql.database_access import DatabaseView
     from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.scripts import ScriptSession
@@ -347,6 +349,12 @@ class Client(BlockingClient[AsyncClient]):
 
         return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
 
+    def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
+        """Open the current state of a database, for Quiesce's own readers. All reads of the view see that state."""
+        from quiesce.client.statements import ClientDatabase
+
+        return ClientDatabase(self._async_client, self._thread, database).open_view()
+
     get = make_blocking_method(AsyncClient.get)
     write = make_blocking_method(AsyncClient.write)
 
@@ -439,6 +447,7 @@ class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
 
     _async_class = AsyncSnapshotRecords
 
+    list_repositories = make_blocking_method(AsyncSnapshotRecords.list_repositories)
     list = make_blocking_method(AsyncSnapshotRecords.list)
 
     def open(self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = "") -> ServedDatabase:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _OPERATION = "reading the snapshot"
 # Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
 _FIRST_PAGES, _MAX_PAGES = 4, 1_024
-# Each id may be in a page of its own, and the coordinator must fetch all of them before its deadline.
+# The coordinator may still find this too many. The call is then split.
 _IDS_PER_CALL = 1_000
 
 
@@ -42,6 +42,10 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
 
     _make_stub = snapshot_records_pb2_grpc.SnapshotRecordsStub
     _timeout_s = 120.0
+
+    async def list_repositories(self) -> builtins.list[str]:
+        """Return the names of the coordinator's repositories."""
+        return [*(await self._call(lambda stub: stub.ListRepositories, messages.ListRepositoryNamesRequest())).names]
 
     async def list(self, repository: str = "") -> builtins.list[messages.ReadableSnapshot]:
         """Return the snapshots of this cluster, newest first, with the databases that the user may read."""
@@ -83,7 +87,8 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             return await self._call_with_failover(select_method, request, _OPERATION)
         except DeadlineExceeded as error:
             # A read changes nothing, so its outcome is not in doubt.
-            raise NoAnswer(addresses=", ".join(self._addresses), **error.fields) from None
+            addresses, seconds = ", ".join(self._addresses), error.fields.get("seconds")
+            raise NoAnswer(addresses=addresses, seconds=seconds, detail="the snapshot was not read") from None
 
 
 class AsyncServedDatabase:
@@ -187,7 +192,9 @@ class ServedDatabase:
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
         """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
-        wanted = [(cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64]
+        wanted = [
+            (cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64
+        ]
         # In this order, the ids of a page are in the same call.
         distinct = sorted(set(wanted))
         records = {

@@ -29,6 +29,7 @@ from quiesce_core.orientdb.survey import survey_export
 MAX_LISTED = 100
 _MAX_VALUE_CHARS = 80
 _SET_TYPE_CODES = frozenset("ne")
+_BAG_TYPE_CODE = "g"
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 
 
@@ -96,10 +97,13 @@ class Differences:
         return self.count > count_before
 
 
-def diff_records(left: ExportedRecord, right: ExportedRecord, *, versions: bool = True) -> Iterator[Difference]:
+def diff_records(
+    left: ExportedRecord, right: ExportedRecord, *, versions: bool = True, bag_order: bool = True
+) -> Iterator[Difference]:
     """Yield the differences between two records with the same id.
 
-    Numbers are compared by their digits, and sets without order. The order of fields is ignored.
+    Numbers are compared by their digits, and sets without order. The order of fields is ignored. Without
+    `bag_order`, so is the order of the links in a bag.
     """
     rid = left.rid
     if versions and left.version != right.version:
@@ -112,7 +116,10 @@ def diff_records(left: ExportedRecord, right: ExportedRecord, *, versions: bool 
     if left.kind != _DOCUMENT:
         yield Difference("record", rid, "value", *(_describe_blob_content(record) for record in (left, right)))
         return
-    left_tree, right_tree = (_build_typed_tree(parse_json(record.body)) for record in (left, right))
+    unordered = _SET_TYPE_CODES if bag_order else _SET_TYPE_CODES | {_BAG_TYPE_CODE}
+    left_tree, right_tree = (
+        _build_typed_tree(parse_json(record.body), unordered=unordered) for record in (left, right)
+    )
     for path, left_text, right_text in _diff_typed_values(left_tree, right_tree, ""):
         yield Difference("record", rid, path, left_text, right_text)
 
@@ -136,21 +143,23 @@ def _describe_blob_content(record: ExportedRecord) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _TypedValue:
-    """A value with its type code: fields as a dict, items as a list, other values as JSON text."""
+    """A value with its type code: fields as a dict, items as a list or a sorted tuple, other values as JSON text."""
 
-    value: dict[str, _TypedValue] | list[_TypedValue] | str
+    value: dict[str, _TypedValue] | list[_TypedValue] | tuple[_TypedValue, ...] | str
     code: str = ""
 
     def __str__(self) -> str:
         text = self.value
         if isinstance(text, dict):
             text = "{" + ",".join(f"{to_json(name)}:{item}" for name, item in text.items()) + "}"
-        elif isinstance(text, list):
+        elif isinstance(text, list | tuple):
             text = "[" + ",".join(map(str, text)) + "]"
         return f"{text} ({self.code})" if self.code else text
 
 
-def _build_typed_tree(value: Any, type_code: str = "", *, is_record: bool = True) -> _TypedValue:
+def _build_typed_tree(
+    value: Any, type_code: str = "", *, is_record: bool = True, unordered: frozenset[str] = _SET_TYPE_CODES
+) -> _TypedValue:
     """Convert the result of `parse_json` into a tree in which each value has its type. Only records have types."""
     if isinstance(value, JsonPairs):
         values_by_name: dict[str, Any] = dict(value)
@@ -158,7 +167,7 @@ def _build_typed_tree(value: Any, type_code: str = "", *, is_record: bool = True
             str(values_by_name.pop("@fieldTypes", "")) if is_record else "", values_by_name
         )
         fields = {
-            name: _build_typed_tree(item, codes.pop(name, ""), is_record=is_record)
+            name: _build_typed_tree(item, codes.pop(name, ""), is_record=is_record, unordered=unordered)
             for name, item in values_by_name.items()
         }
         # A type code without a field has no effect, but a faithful copy has it too.
@@ -166,8 +175,8 @@ def _build_typed_tree(value: Any, type_code: str = "", *, is_record: bool = True
         fields |= {f"@shapes.{name}": _TypedValue(shape) for name, shape in shapes.items()}
         return _TypedValue(fields, type_code)
     if isinstance(value, list):
-        items = [_build_typed_tree(item, is_record=is_record) for item in value]
-        return _TypedValue(sorted(items, key=repr) if type_code in _SET_TYPE_CODES else items, type_code)
+        items = [_build_typed_tree(item, is_record=is_record, unordered=unordered) for item in value]
+        return _TypedValue(tuple(sorted(items, key=repr)) if type_code in unordered else items, type_code)
     return _TypedValue(str(to_json(value)), type_code)
 
 
@@ -184,9 +193,7 @@ def _diff_typed_values(
                         left_items.get(name), right_items.get(name), f"{path}.{name}" if path else name
                     )
                 return
-            case list() as left_items, list() as right_items if left.code not in _SET_TYPE_CODES and len(
-                left_items
-            ) == len(right_items):
+            case list() as left_items, list() as right_items if len(left_items) == len(right_items):
                 for index, (left_item, right_item) in enumerate(zip(left_items, right_items, strict=True)):
                     yield from _diff_typed_values(left_item, right_item, f"{path}[{index}]")
                 return
@@ -251,7 +258,7 @@ def compare_databases(
 ) -> None:
     """Add the differences between two databases."""
     compare_definitions(differences, left.definition, right.definition)
-    for left_record, right_record in _pair_records_by_rid(
+    for left_record, right_record in pair_records_by_rid(
         _require_ascending_rids(left.records), _require_ascending_rids(right.records)
     ):
         if left_record and right_record:
@@ -272,7 +279,7 @@ def _require_ascending_rids(records: Iterator[ExportedRecord]) -> Iterator[Expor
         yield record
 
 
-def _pair_records_by_rid(
+def pair_records_by_rid(
     left: Iterator[ExportedRecord], right: Iterator[ExportedRecord]
 ) -> Iterator[tuple[ExportedRecord | None, ExportedRecord | None]]:
     """Yield the records of both sides in the order of their ids. Records with the same id are a pair."""

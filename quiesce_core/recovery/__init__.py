@@ -11,4 +11,6 @@ in a daemon. The coordinator checks the rights of the user, and pins the snapsho
 
 An engine can be cancelled or killed at any point. Another attempt then runs the same request from the start, so an
 engine must accept what an earlier attempt has written.
+
+`diff.py` is no engine, and writes nothing. It compares a snapshot with another one, or with the cluster.
 """

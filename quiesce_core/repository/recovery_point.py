@@ -15,9 +15,10 @@ from contextlib import closing
 from functools import cached_property
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from quiesce.errors import DamagedObject, UnknownDatabase
+from quiesce.errors import DamagedObject, DatabaseNotInSnapshot
+from quiesce.records.point_database import PageSummary
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import Record, ScanResponse
 from quiesce_core._native import segment_checksum, segment_rows
@@ -51,45 +52,6 @@ _POSITION = struct.Struct(">Q")
 _HEADER = struct.Struct(">IB")
 _DEFINITION = DATABASE_PAGE, 0
 _get_page = attrgetter("cluster", "page")
-
-
-class PageSummary(NamedTuple):
-    """A page with records: those at the positions from `page * PAGE_POSITIONS` on, in one record cluster.
-
-    Two pages at the same place have the same `digest` if their records are equal, including the versions.
-    """
-
-    cluster: int
-    page: int
-    digest: bytes
-    records: int
-
-
-class PointDatabase(Protocol):
-    """One database at a recovery point. Several threads may use it at the same time.
-
-    The methods that read raise DamagedObject, or RepositoryUnusable if the storage fails.
-    """
-
-    @property
-    def definition(self) -> Database:
-        """The schema, with the id, the record counts, the next positions and the id allocation. Do not change it."""
-
-    def list_pages(self) -> Sequence[PageSummary]:
-        """Return the pages that have records, in the order of their record ids."""
-
-    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
-        """Yield the records of pages from `list_pages`, in the given order. It reads ahead, in bounded memory.
-
-        A page can have gigabytes, so one page may come in several lists, each of about 4 MiB or one record.
-        No list is empty, and no list has records of two pages.
-        """
-
-    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
-        """Return the records with these record clusters and positions, in the given order. Missing ones are left out.
-
-        It reads only their pages, in parallel, and keeps the latest pages in a bounded cache.
-        """
 
 
 class Segment(NamedTuple):
@@ -168,7 +130,7 @@ class RecoveryPoint:
         """Return the rows of a database in the page table. Raises UnknownDatabase."""
         number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
         if number is None:
-            raise UnknownDatabase(database=name)
+            raise DatabaseNotInSnapshot(database=name, snapshot_id=self.manifest.snapshot_id)
         start, end = (bisect_left(self.table.rows, n, key=lambda row: row.database) for n in (number, number + 1))
         return self.table.rows[start:end]
 
@@ -181,6 +143,11 @@ class RecoveryPoint:
         with closing(self._fetcher.fetch_frames(rows)) as frames:
             for row, frame in frames:
                 yield self._check_segment(row, frame)
+
+    def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
+        """Yield the records in rows of the page table. Raises DamagedObject."""
+        for segment in self.read_segments(rows):
+            yield from (_build_record(segment.row.cluster, *stored) for stored in self.decode_records(segment))
 
     def read_whole_packs(self) -> Iterator[Segment]:
         """Yield all segments, pack by pack. Raises DamagedObject if any byte of a pack was changed, even if unused."""

@@ -18,6 +18,7 @@ from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest
 if TYPE_CHECKING:
     from quiesce.v1.node_pb2 import MemberList
     from quiesce.v1.snapshot_pb2 import SnapshotSummary
+    from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 
 # Selects by id alone. In snapshots of version 0.2.0, the id is the name, which a later cluster may have too.
 _ID_PREFIX = "id:"
@@ -56,7 +57,7 @@ class Lineage:
         """Return whether a cluster is an ancestor of this one."""
         return any(ancestor.cluster_id == cluster_id for ancestor in self.ancestors)
 
-    def includes(self, manifest: Manifest | SnapshotSummary) -> bool:
+    def includes(self, manifest: Manifest | SnapshotSummary | ReadableSnapshot) -> bool:
         """Return whether a snapshot is of this cluster, or of an ancestor up to the index at which it was left."""
         return manifest.cluster_id == self.cluster_id or any(
             ancestor.cluster_id == manifest.cluster_id and manifest.log_position.index <= ancestor.index

@@ -37,6 +37,7 @@ _COMMANDS = {
     "backup": ("backup:run_backup", "Back up the cluster while it serves."),
     "restore": ("restore:restore_snapshot", "Restore a snapshot into a new cluster."),
     "snapshots": ("snapshots:snapshots_group", "List, show, verify, pin and delete snapshots."),
+    "diff": ("diff:run_diff", "Show what has changed since a snapshot."),
     "policies": ("policies:policies_group", "Manage scheduled backups."),
     "jobs": ("backup:jobs_group", "List, watch and cancel backups."),
     "drills": ("drills:drills_group", "Test that snapshots can be restored."),

@@ -270,6 +270,35 @@ def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: 
     return value
 
 
+def add_source_options(function: Decorated) -> Decorated:
+    """Add `--repository` and `--coordinator`, passed as `repository: str` and `coordinator: str`.
+
+    `repository` is the name of a repository of the coordinator, empty for its default, or an address: see
+    `is_repository_address`.
+    """
+    function = click.option(
+        "--repository",
+        type=NAMED_REPOSITORY,
+        is_eager=True,
+        callback=_skip_coordinator_for_repository_url,
+        metavar="NAME|ADDRESS",
+        help="Another repository of the coordinator, or the address of one to access directly.",
+    )(function)
+    return coordinator_option(function)
+
+
+def _skip_coordinator_for_repository_url(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    skip_address_resolution(ctx, param, value if value and is_repository_address(value) else None)
+    return value or ""
+
+
+def is_repository_address(repository: str) -> bool:
+    """Return whether the value of `--repository` is an address, so that the command accesses it directly."""
+    from quiesce_core.base.paths import is_repository_name
+
+    return bool(repository) and not is_repository_name(repository)
+
+
 class DaemonCommand(click.Command):
     """The command that runs a daemon. Other commands can read the daemon's configuration through it.
 

@@ -18,7 +18,7 @@ from starlette.responses import Response
 
 from quiesce.client.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
-from quiesce.records import RID
+from quiesce.records import RID, Record
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.parameters import Parameters
@@ -216,10 +216,12 @@ class StatementExecution:
         """Read records, in their current state. Records that do not exist are left out."""
         rows_by_id = {}
         for batch in split_into_batches(sorted(rids)):
-            records = self._thread.run(self._session.client.get(self._session.database, batch))
-            rows = (RecordRow.from_record(record, catalog.time_zone) for record in records.values())
+            rows = (RecordRow.from_record(record, catalog.time_zone) for record in self._fetch_records(batch))
             rows_by_id.update({row.rid: row for row in self._filter_records(rows)})
         return rows_by_id
+
+    def _fetch_records(self, rids: list[RID]) -> Iterable[Record]:
+        return self._thread.run(self._session.client.get(self._session.database, rids)).values()
 
     # --- the rows
 

@@ -13,7 +13,7 @@ import mimetypes
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
@@ -23,13 +23,13 @@ from starlette.responses import Response
 
 from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
-from quiesce.client import AsyncClient
-from quiesce.client.statements import StatementThread
+from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.text import clock_ms
+from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.snapshot.history import Lineage
@@ -39,6 +39,7 @@ from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
 from quiesce_tools.web.record_json import graph_element_to_json
 from quiesce_tools.web.requests import JSON, WebRequest, WebSession, build_json_response
+from quiesce_tools.web.snapshots import SnapshotExecution, SnapshotPath, compare_with_now, list_readable_snapshots
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 
 # Nothing may be loaded from another host, and no other page may show this one in a frame.
@@ -54,7 +55,9 @@ _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "repositories": {"repositories": []},
     "job": {"job": None},
     "retention": {"decisions": {}},
+    "readable-snapshots": {"snapshots": [], "unreadable": []},
 }
+Result = TypeVar("Result")
 
 
 class PageFiles:
@@ -109,6 +112,7 @@ class StatusPage:
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
+        self._snapshot_clients: WeakKeyDictionary[AsyncClient, AsyncSnapshotRecords] = WeakKeyDictionary()
         self._lineage: Lineage | None = None
         self._routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
             ("GET", "health"): self._read_health,
@@ -119,9 +123,11 @@ class StatusPage:
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
             ("GET", "databases"): list_databases,
-            ("GET", "database"): show_database,
-            ("POST", "query"): run_query,
-            ("POST", "graph"): read_graph,
+            ("GET", "readable-snapshots"): self._list_readable_snapshots,
+            ("GET", "database"): self._show_database,
+            ("POST", "query"): self._run_query,
+            ("POST", "graph"): self._read_graph,
+            ("POST", "diff"): self._compare_with_now,
         }
 
     async def respond(self, request: WebRequest) -> Response:
@@ -195,6 +201,65 @@ class StatusPage:
             self._readers[client] = BackupReader(self._coordinator, client.credentials)
         return self._readers[client]
 
+    # --- the views Data and Query. The second argument of a path is a live database, or a `SnapshotPath`.
+
+    async def _list_readable_snapshots(self, request: WebRequest) -> dict[str, Any]:
+        return await list_readable_snapshots(self._get_snapshot_client(request))
+
+    async def _show_database(self, request: WebRequest) -> dict[str, Any]:
+        """Return the classes of a database, with their properties, indexes and numbers of records."""
+        name, session = request.get_path_argument(1), request.session
+        path = SnapshotPath.parse(name)
+        if path is None:
+            return _database_to_json(await session.client.database(name), session.user)
+        return _database_to_json((await self._open_snapshot(request, path)).definition, session.user)
+
+    async def _run_query(self, request: WebRequest) -> Response:
+        """Run a statement that only reads, and return at most STATUS_ROWS rows."""
+        statement = SubmittedStatement(await _read_statement_text(request), limit=STATUS_ROWS)
+        body = await self._execute(request, statement, StatementExecution.render_json)
+        return Response(body, HTTPStatus.OK, media_type=JSON)
+
+    async def _read_graph(self, request: WebRequest) -> dict[str, Any]:
+        """Run a query, and return its vertices and edges. A vertex has the numbers of its edges, not their ids."""
+        statement = SubmittedStatement(await _read_statement_text(request), graph=True, limit=STATUS_VERTICES)
+        return await self._execute(request, statement, _build_graph_json)
+
+    async def _execute(
+        self, request: WebRequest, statement: SubmittedStatement, render: Callable[[StatementExecution], Result]
+    ) -> Result:
+        name = request.get_path_argument(1)
+        if (path := SnapshotPath.parse(name)) is not None:
+            opened = await self._open_snapshot(request, path)
+            return await request.run_in_thread(
+                lambda thread: render(SnapshotExecution(request, thread, statement, opened))
+            )
+        request.session = WebSession(request.session.user, name, request.session.client)
+        return await request.run_in_thread(
+            lambda thread: render(StatementExecution(request, thread, statement, read_only=True))
+        )
+
+    async def _compare_with_now(self, request: WebRequest) -> dict[str, Any]:
+        """Compare a snapshot with the live database. A third argument is a class whose records are wanted."""
+        await request.read_body()
+        if (path := SnapshotPath.parse(request.get_path_argument(1))) is None:
+            raise InvalidRequest(detail="a comparison needs a snapshot")
+        opened, lineage = await self._open_snapshot(request, path), await self._fetch_lineage(request)
+        return await compare_with_now(request, path, opened, lineage, request.get_path_argument(2))
+
+    async def _open_snapshot(self, request: WebRequest, path: SnapshotPath) -> AsyncServedDatabase:
+        if not self._coordinator:
+            raise InvalidRequest(detail="`quiesce web` was started without --coordinator, so it cannot read snapshots")
+        return await self._get_snapshot_client(request).open(
+            path.snapshot_id, path.database, repository=path.repository
+        )
+
+    def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:
+        client = request.session.client
+        if client not in self._snapshot_clients:
+            self._snapshot_clients[client] = AsyncSnapshotRecords(self._coordinator, **client.credentials)
+        return self._snapshot_clients[client]
+
 
 def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:
     return build_json_response({"reason": reason, "message": message}, status)
@@ -246,10 +311,8 @@ async def list_databases(request: WebRequest) -> dict[str, Any]:
     return {"databases": [database.name for database in await request.session.client.list_databases()]}
 
 
-async def show_database(request: WebRequest) -> dict[str, Any]:
-    """Return the classes of a database, with their properties, indexes and numbers of records."""
-    database = await request.session.client.database(request.get_path_argument(1))
-    description, catalog = describe_database(database, request.session.user), Catalog(database)
+def _database_to_json(database: Database, user: str) -> dict[str, Any]:
+    description, catalog = describe_database(database, user), Catalog(database)
     kinds = {
         definition.name: "vertex"
         if catalog.is_subclass(definition.name, "V")
@@ -259,40 +322,22 @@ async def show_database(request: WebRequest) -> dict[str, Any]:
         for definition in database.classes
     }
     classes = [{**class_json, "kind": kinds[class_json["name"]]} for class_json in description["classes"]]
-    return {"answer": build_database_headline(database), "classes": classes}
+    records = sum(cluster.records for cluster in database.clusters)
+    return {"answer": build_database_headline(database), "classes": classes, "records": records}
 
 
-async def run_query(request: WebRequest) -> Response:
-    """Run a statement that only reads, and return at most STATUS_ROWS rows."""
-    statement = SubmittedStatement(await _read_statement_text(request), limit=STATUS_ROWS)
-    body = await request.run_in_thread(
-        lambda thread: StatementExecution(request, thread, statement, read_only=True).render_json()
-    )
-    return Response(body, HTTPStatus.OK, media_type=JSON)
-
-
-async def read_graph(request: WebRequest) -> dict[str, Any]:
-    """Run a query, and return its vertices and edges. A vertex has the numbers of its edges instead of their ids."""
-    statement = SubmittedStatement(await _read_statement_text(request), graph=True, limit=STATUS_VERTICES)
-
-    def build_graph_json(thread: StatementThread) -> dict[str, Any]:
-        vertices, edges = StatementExecution(request, thread, statement, read_only=True).collect_subgraph()
-        visible_rids = {str(vertex.rid) for vertex in vertices[:STATUS_VERTICES]}
-        edge_objects = [graph_element_to_json(edge) for edge in edges]
-        return {
-            "vertices": [_vertex_to_json(vertex) for vertex in vertices[:STATUS_VERTICES]],
-            "edges": [
-                edge for edge in edge_objects if edge.get("out") in visible_rids and edge.get("in") in visible_rids
-            ],
-            "hidden": len(vertices) - len(visible_rids),
-        }
-
-    return await request.run_in_thread(build_graph_json)
+def _build_graph_json(execution: StatementExecution) -> dict[str, Any]:
+    vertices, edges = execution.collect_subgraph()
+    visible_rids = {str(vertex.rid) for vertex in vertices[:STATUS_VERTICES]}
+    edge_objects = [graph_element_to_json(edge) for edge in edges]
+    return {
+        "vertices": [_vertex_to_json(vertex) for vertex in vertices[:STATUS_VERTICES]],
+        "edges": [edge for edge in edge_objects if edge.get("out") in visible_rids and edge.get("in") in visible_rids],
+        "hidden": len(vertices) - len(visible_rids),
+    }
 
 
 async def _read_statement_text(request: WebRequest) -> str:
-    """Return the text of a statement, and let it run in the database of the path."""
-    request.session = WebSession(request.session.user, request.get_path_argument(1), request.session.client)
     try:
         return msgspec.json.decode(await request.read_body(), type=dict[str, str])["command"]
     except (msgspec.DecodeError, KeyError):

@@ -26,7 +26,16 @@ from tests.scenarios.daemon import until
 from tests.scenarios.people import contents, make_database
 
 PASSWORD = "correct horse"  # noqa: S105
-OF_COORDINATOR = ("Backups", "Snapshots", "SnapshotRecords", "Policies", "Retention", "Drills", "Transfers", "Conditions")
+OF_COORDINATOR = (
+    "Backups",
+    "Snapshots",
+    "SnapshotRecords",
+    "Policies",
+    "Retention",
+    "Drills",
+    "Transfers",
+    "Conditions",
+)
 
 
 @pytest.fixture(scope="module")

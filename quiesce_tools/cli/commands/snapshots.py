@@ -20,7 +20,7 @@ from quiesce.text import (
 )
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import OtherSnapshots, SnapshotSummary
-from quiesce_core.base.paths import build_as_of_address, is_repository_name
+from quiesce_core.base.paths import build_as_of_address
 from quiesce_core.repository import Repository, VerifyProgress, open_repository, storage, verify_snapshot
 from quiesce_core.repository.garbage import GRACE_MS, CollectionResult, collect_garbage
 from quiesce_core.repository.removal import (
@@ -47,16 +47,15 @@ from quiesce_tools.cli.formatting import (
 )
 from quiesce_tools.cli.options import (
     DURATION,
-    NAMED_REPOSITORY,
     TIMEOUT_S,
-    Decorated,
     MutatingCommand,
     add_as_of_option,
     add_cluster_id_option,
+    add_source_options,
     add_yes_option,
     coordinator_option,
     find_credentials,
-    skip_address_resolution,
+    is_repository_address,
 )
 from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
 from quiesce_tools.cli.restore_summary import format_user_counts
@@ -66,35 +65,9 @@ from quiesce_tools.json_forms import fields_to_json, summary_to_json
 _MAX_LISTED_DATABASES = 3
 
 
-def add_source_options(function: Decorated) -> Decorated:
-    """Add `--repository` and `--coordinator`, passed as `repository: str` and `coordinator: str`.
-
-    `repository` is the name of a repository of the coordinator, empty for its default, or an address: see
-    `open_repository_if_address`.
-    """
-    function = click.option(
-        "--repository",
-        type=NAMED_REPOSITORY,
-        is_eager=True,
-        callback=_skip_coordinator_for_repository_url,
-        metavar="NAME|ADDRESS",
-        help="Another repository of the coordinator, or the address of one to access directly.",
-    )(function)
-    return coordinator_option(function)
-
-
-def _skip_coordinator_for_repository_url(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
-    skip_address_resolution(ctx, param, value if value and _is_address(value) else None)
-    return value or ""
-
-
-def _is_address(repository: str) -> bool:
-    return bool(repository) and not is_repository_name(repository)
-
-
 def open_repository_if_address(repository: str) -> Repository | None:
     """Open a repository that was given by its address. Return None if the coordinator accesses it."""
-    return open_repository(repository) if _is_address(repository) else None
+    return open_repository(repository) if is_repository_address(repository) else None
 
 
 def resolve_snapshot_id(coordinator: str, snapshot_id: str, cluster_id: str, repository: str = "") -> str:
@@ -164,7 +137,7 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
 
 
 def _require_repository_address(repository: str, option: str) -> None:
-    if not _is_address(repository):
+    if not is_repository_address(repository):
         raise click.UsageError(f"{option} needs --repository with an address.")
 
 
@@ -350,7 +323,7 @@ def _describe_snapshot_loss(snapshot_id: str, repository: str, coordinator: str,
     except DamagedObject:
         return f"This deletes snapshot {snapshot_id}, whose manifest cannot be read."
     except UnknownSnapshot:
-        if not force or _is_address(repository):
+        if not force or is_repository_address(repository):
             raise
         return f"Snapshot {snapshot_id} has disappeared. This ends the warnings about it."
     taken_ms = summary.log_position.time_ms

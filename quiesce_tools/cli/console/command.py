@@ -8,12 +8,13 @@ from pathlib import Path
 
 import click
 
-from quiesce_tools.cli.completion import complete_databases
+from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
+    add_cluster_id_option,
+    add_source_options,
     add_yes_option,
     cluster_option,
-    coordinator_option,
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
@@ -32,14 +33,29 @@ from quiesce_tools.cli.output import Output, pass_output
 @click.option(
     "--database", shell_complete=complete_databases, default="", metavar="NAME", help="Database to use at the start."
 )
+@click.option(
+    "--snapshot",
+    shell_complete=complete_snapshots,
+    metavar="ID",
+    help="Query this snapshot, or `latest`, instead of the cluster. Needs --database.",
+)
 @add_yes_option
 @cluster_option
-@coordinator_option
+@add_source_options
+@add_cluster_id_option
 @pass_output
 def run_console(
-    output: Output, file: str, statements: tuple[str, ...], database: str, cluster: str, coordinator: str
+    output: Output,
+    file: str,
+    statements: tuple[str, ...],
+    database: str,
+    snapshot: str | None,
+    cluster: str,
+    repository: str,
+    coordinator: str,
+    cluster_id: str,
 ) -> None:
-    """Run commands of OrientDB's console on a cluster.
+    """Run commands of OrientDB's console on a cluster, or on a snapshot.
 
     $ quiesce console --database shop -c "SELECT FROM City LIMIT 5"
 
@@ -51,14 +67,24 @@ def run_console(
     """
     if file and statements:
         raise click.UsageError("Give a FILE or --command, not both.")
+    if snapshot is None and (repository or cluster_id):
+        raise click.UsageError("--repository and --cluster-id need --snapshot.")
+    if snapshot is not None and not database:
+        raise click.UsageError("--snapshot needs --database.")
     from quiesce.client import Client
     from quiesce_tools.cli.console.interpreter import read_script, run_script
-    from quiesce_tools.cli.console.session import ConsoleSession
+    from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
+    from quiesce_tools.cli.snapshot_source import SnapshotSource
 
-    with contextlib.closing(
-        ConsoleSession(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)), cluster, coordinator)
-    ) as session:
-        if database:
+    session: ConsoleSession
+    if snapshot is None:
+        client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
+        session = ConsoleSession(client, cluster, coordinator)
+    else:
+        session = SnapshotSession(SnapshotSource(repository, coordinator, cluster_id), snapshot, database)
+        output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
+    with contextlib.closing(session):
+        if database and snapshot is None:
             session.database = session.client.database(database).name
         if statements:
             run_script(";\n".join(statements), session, output)

@@ -20,7 +20,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.text import escape_to_single_line
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, IndexField
+from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField
 from quiesce_tools.cli.formatting import format_index_status
 from quiesce_tools.cli.output import measure_width, pad_cell, truncate_cell
 
@@ -162,10 +162,10 @@ def _shrink_columns(widths: list[int], max_total_width: int) -> None:
         widths[widest] -= max(1, min((widths[widest] - _MIN_COLUMN_WIDTH) // 10, sum(widths) - max_total_width))
 
 
-def describe_databases(databases: list[Database]) -> tuple[str, dict[str, Any]]:
+def describe_databases(names: list[str]) -> tuple[str, dict[str, Any]]:
     """Return the output of LIST DATABASES."""
-    lines = [f"Found {len(databases)} databases:", "", *(f"* {database.name}" for database in databases)]
-    return "\n".join(lines), {"databases": [database.name for database in databases]}
+    lines = [f"Found {len(names)} databases:", "", *(f"* {name}" for name in names)]
+    return "\n".join(lines), {"databases": names}
 
 
 def describe_record_clusters(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:

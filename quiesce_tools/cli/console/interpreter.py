@@ -83,7 +83,7 @@ from quiesce_tools.cli.console import display
 from quiesce_tools.cli.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.cli.console.display import format_record, format_record_json, format_result_table, row_to_json
-from quiesce_tools.cli.console.session import ConsoleSession
+from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.output import Output
 
@@ -102,6 +102,7 @@ class Interpreter:
             QuiesceError: the statement failed.
             click.Abort: the user did not confirm it.
         """
+        self._session.check_statement(statement)
         if self._session.in_transaction:
             _check_allowed_in_transaction(statement)
             if isinstance(statement, Exit):
@@ -245,6 +246,10 @@ class Interpreter:
     def _run_database_statement(self, statement: Connect | Disconnect | CreateDatabase | DropDatabase) -> None:
         session = self._session
         match statement:
+            case Connect(database) if isinstance(session, SnapshotSession):
+                session.use_database(database.name or None)
+                json_form = {"database": session.database, **session.snapshot.to_json()}
+                self._output.print_result(json_form, f"Current database is: {session.database} ({session.snapshot})")
             case Connect(database):
                 self._warn_ignored_options(database)
                 database_name = self._call_on_database_cluster(
@@ -307,7 +312,7 @@ class Interpreter:
     def _print_listing(self, object_kind: str) -> None:
         width = self._session.settings.width
         if object_kind == "DATABASES":
-            text, json_form = display.describe_databases(self._session.client.list_databases())
+            text, json_form = display.describe_databases(self._session.list_database_names())
         elif object_kind == "PROPERTIES":
             settings = self._session.settings
             json_form = {"limit": settings.limit, "width": settings.width}
@@ -644,7 +649,7 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
     pieces = list(split_script(script))
     # The trees of a long script would not fit into memory, so each statement is parsed twice.
     statements = (parse_statement(piece.text, line=piece.line, column=piece.column) for piece in pieces)
-    check_script(takewhile(lambda statement: not isinstance(statement, Exit), statements))
+    check_script(map(session.check_statement, takewhile(lambda statement: not isinstance(statement, Exit), statements)))
     # A single statement is confirmed when it runs, because only then it is known what it destroys.
     if len(pieces) > 1:
         output.confirm_loss(lambda: describe_script_loss(pieces))

@@ -38,7 +38,7 @@ def run_prompt(session: ConsoleSession, output: Output) -> None:
     output.print_message("Type HELP for the commands, EXIT to leave.")
     while True:
         names.refresh()
-        location = session.first_address + ("" if session.database is None else f" db={session.database}")
+        location = session.location + ("" if session.database is None else f" db={session.database}")
         location += " transaction" if session.in_transaction else ""
         try:
             text = prompt.prompt(f"quiesce {{{location}}}> ", prompt_continuation=_format_continuation_prompt)

@@ -1,19 +1,25 @@
-"""The state of a console session, and its connection to the cluster."""
+"""The state of a console session, and its connection to the cluster or to a snapshot."""
 
 from __future__ import annotations
 
 import shutil
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from quiesce.client import Client
-from quiesce.errors import NoDatabaseChosen
+from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
+from quiesce.records.point_database import PointDatabase
 from quiesce.sql.catalog import Catalog
+from quiesce.sql.console_statements import Connect, CreateDatabase, DropDatabase, TransferStatement
+from quiesce.sql.parser import Statement
+from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
+from quiesce_tools.cli.snapshot_source import SnapshotSource, open_snapshot
 
 Result = TypeVar("Result")
 
@@ -36,7 +42,7 @@ class ConsoleSession:
     `cluster` is the address as the user entered it, `host:port,…`.
     """
 
-    client: Client
+    _client: Client | None
     cluster: str
     coordinator: str
     database: str | None = None
@@ -46,11 +52,21 @@ class ConsoleSession:
     _script: ScriptSession | None = None
 
     @property
+    def client(self) -> Client:
+        """The client of the cluster. Raises StatementNotSupported in a session without one."""
+        if self._client is None:
+            raise _build_needs_cluster_error()
+        return self._client
+
+    @property
     def script(self) -> ScriptSession:
         """The variables and the transaction in the open database. Raises NoDatabaseChosen."""
         if self._script is None:
-            self._script = self.client.open_script_session(self.database_name)
+            self._script = self._open_script_session()
         return self._script
+
+    def _open_script_session(self) -> ScriptSession:
+        return self.client.open_script_session(self.database_name)
 
     @property
     def in_transaction(self) -> bool:
@@ -73,6 +89,19 @@ class ConsoleSession:
         """The address of the cluster in the prompt: the first host and port."""
         return self.cluster.partition(",")[0]
 
+    @property
+    def location(self) -> str:
+        """What the session is connected to, as the prompt shows it."""
+        return self.first_address
+
+    def check_statement(self, statement: Statement) -> Statement:
+        """Return a statement, or raise an error if this kind of session cannot run it. A cluster runs all."""
+        return statement
+
+    def list_database_names(self) -> list[str]:
+        """Return the databases that the user may open."""
+        return [database.name for database in self.client.list_databases()]
+
     def use_database(self, database: str | None) -> None:
         """Open another database, or close the current one with None."""
         self.database, self.result, self.record, self._script = database, [], None, None
@@ -89,7 +118,7 @@ class ConsoleSession:
             client.close()
             raise
         self.client.close()
-        self.client, self.cluster = client, cluster
+        self._client, self.cluster = client, cluster
         self.use_database(None)
         return result
 
@@ -102,3 +131,67 @@ class ConsoleSession:
     def fetch_catalog(self) -> Catalog:
         """Read the definition of the open database."""
         return Catalog(self.client.database(self.database_name))
+
+
+class SnapshotSession(ConsoleSession):
+    """A session on one snapshot. It has no client, so no statement can reach a cluster by mistake.
+
+    It raises the errors of `open_snapshot`.
+    """
+
+    def __init__(self, source: SnapshotSource, snapshot: str, database: str) -> None:
+        super().__init__(None, "", "", database)
+        self._source = source
+        self._cleanup = ExitStack()
+        self.snapshot = self._cleanup.enter_context(open_snapshot(source, snapshot, database))
+
+    def _open_script_session(self) -> ScriptSession:
+        return PointScriptSession(self._get_point_database())
+
+    def _get_point_database(self) -> PointDatabase:
+        if self.database is None:
+            raise NoDatabaseChosen
+        return self.snapshot.database
+
+    @property
+    def location(self) -> str:
+        """The snapshot, as the prompt shows it."""
+        return f"snapshot={self.snapshot.name}"
+
+    def check_statement(self, statement: Statement) -> Statement:
+        """Raise SnapshotReadOnly for a change, and StatementNotSupported for other statements that need a cluster."""
+        name = self.snapshot.database.definition.name
+        check_read_only(statement, name)
+        match statement:
+            case CreateDatabase() | DropDatabase() | TransferStatement(verb="IMPORT" | "RESTORE"):
+                raise SnapshotReadOnly(database=name)
+            case TransferStatement(subject=subject) if subject != "RECORD":
+                raise _build_needs_cluster_error()
+            case Connect(address) if address.cluster:
+                raise _build_needs_cluster_error()
+        return statement
+
+    def list_database_names(self) -> list[str]:
+        """Return the databases of the snapshot that the user may open."""
+        return list(self.snapshot.database_names)
+
+    def use_database(self, database: str | None) -> None:
+        """Open another database of the same snapshot. If that fails, the session does not change."""
+        if database is not None:
+            cleanup = ExitStack()
+            self.snapshot = cleanup.enter_context(open_snapshot(self._source, self.snapshot.name, database))
+            previous, self._cleanup = self._cleanup, cleanup
+            previous.close()
+        super().use_database(database)
+
+    def close(self) -> None:
+        """Close the snapshot."""
+        self._cleanup.close()
+
+    def fetch_catalog(self) -> Catalog:
+        """Return the definition of the open database."""
+        return PointView(self._get_point_database()).catalog
+
+
+def _build_needs_cluster_error() -> StatementNotSupported:
+    return StatementNotSupported(what="This command on a snapshot", instead=": start the console without --snapshot")

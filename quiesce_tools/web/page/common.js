@@ -106,14 +106,20 @@ function formatAge(ms) {
   return ms > getServerTime() ? `in ${text}` : `${text} ago`;
 }
 
-/** A point in time in the user's zone, such as "today 02:30 (2 h ago)". */
-export function Time({ unixMs, withSeconds, withoutAge }) {
-  if (!unixMs) return "–";
+/** A point in time in the user's zone, such as "today 02:30". */
+export function formatDayAndTime(unixMs, withSeconds) {
   const time = new Date(unixMs);
   const toMidnight = (ms) => new Date(ms).setHours(0, 0, 0, 0);
   const daysAgo = Math.round((toMidnight(getServerTime()) - toMidnight(unixMs)) / 86_400_000);
   const day = { "-1": "tomorrow", 0: "today", 1: "yesterday" }[daysAgo] ?? dayFormat.format(time);
-  const text = `${day} ${(withSeconds ? secondsFormat : minutesFormat).format(time)}`;
+  return `${day} ${(withSeconds ? secondsFormat : minutesFormat).format(time)}`;
+}
+
+/** A point in time with its age, such as "today 02:30 (2 h ago)". */
+export function Time({ unixMs, withSeconds, withoutAge }) {
+  if (!unixMs) return "–";
+  const time = new Date(unixMs);
+  const text = formatDayAndTime(unixMs, withSeconds);
   return html`<time datetime=${time.toISOString()} title=${time.toISOString()}>${text}${
     withoutAge ? "" : html`<span class="ago"> (${formatAge(unixMs)})</span>`}</time>`;
 }

@@ -1,7 +1,10 @@
-// What is in my database? And any query, as a table, as JSON, as a graph, or explained.
+// What is in my database? And any query, as a table, as JSON, as a graph, or explained. Now, or in a snapshot.
+//
+// In addresses, a source is a live database, `shop`, or a database in a snapshot: `shop@SNAPSHOT@REPOSITORY`.
 
-import { html, useEffect, useState } from "./vendor/preact.js";
-import { Headline, Message, TableHead, fetchJson, formatNumber, usePolling } from "./common.js";
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+import { Changes } from "./changes.js";
+import { Headline, Message, TableHead, fetchJson, formatDayAndTime, formatNumber, usePolling } from "./common.js";
 import { Graph } from "./graph.js";
 
 const PREVIEW_RECORDS = 50;
@@ -63,21 +66,60 @@ const Options = ({ names, selected }) =>
   names.map((name) => html`<option key=${name} value=${name} selected=${name === selected}>${name}</option>`);
 const buildHeadline = (level, text, ...notes) => ({ data: { answer: { level, parts: [text], notes } } });
 
-export function DatabaseView({ route: [database, className] }) {
+/** The sources that the user may read. `name` is the one in the address, or else the first live database. */
+function useSources(requested = "") {
   const databases = usePolling("databases", 0);
-  const names = databases.data?.databases ?? [];
-  const name = database || names[0];
-  const schema = usePolling(name ? `database/${encodeURIComponent(name)}` : null, 10);
+  const listing = usePolling("readable-snapshots", 0);
+  const snapshots = (listing.data?.snapshots ?? [])
+    .map((snapshot) => ({ ...snapshot, suffix: `@${snapshot.id}@${snapshot.repository}` }));
+  const listNames = (wanted) =>
+    (wanted ? snapshots.find((snapshot) => snapshot.suffix === wanted) : databases.data)?.databases ?? [];
+  const name = requested || listNames("")[0] || "";
+  const [database] = name.split("@");
+  const suffix = name.slice(database.length);
+  /** The source for the values of the menus. A database that did not exist at that time gives way to another one. */
+  function choose(wantedDatabase, wantedSuffix) {
+    const names = listNames(wantedSuffix);
+    return (names.includes(wantedDatabase) ? wantedDatabase : names[0] ?? wantedDatabase) + wantedSuffix;
+  }
+  return { databases, listing, snapshots, name, database, suffix, names: listNames(suffix), choose };
+}
+
+function SourceMenus({ sources: { listing, snapshots, database, suffix, names, choose }, onChoose }) {
+  const isListed = !suffix || snapshots.some((snapshot) => snapshot.suffix === suffix);
+  const unreadable = listing.data?.unreadable ?? [];
+  const warning = listing.error ? "The snapshots are not known at the moment."
+    : unreadable.length > 0 && `Cannot read the snapshots in: ${unreadable.join(", ")}.`;
+  return html`
+    ${database && html`<label>Database <select onChange=${(event) => onChoose(event.target.value + suffix)}>
+      <${Options} names=${names.includes(database) ? names : [database, ...names]} selected=${database} />
+    </select></label>`}
+    ${(snapshots.length > 0 || suffix) && html`<label>As of <select
+      onChange=${(event) => onChoose(choose(database, event.target.value))}>
+      <option value="" selected=${!suffix}>now</option>
+      ${!isListed && html`<option value=${suffix} selected>snapshot ${suffix.split("@")[1]}</option>`}
+      ${snapshots.map((snapshot) => html`<option key=${snapshot.id} value=${snapshot.suffix}
+        selected=${snapshot.suffix === suffix}>snapshot of ${formatDayAndTime(snapshot.time_ms, true)}</option>`)}
+    </select></label>`}
+    ${warning && html`<small>${warning}</small>`}`;
+}
+
+export function DatabaseView({ route: [source, className] }) {
+  const sources = useSources(source);
+  const { databases, name, suffix } = sources;
+  // A snapshot never changes.
+  const schema = usePolling(name ? `database/${encodeURIComponent(name)}` : null, suffix ? 0 : 10);
   const [queryError, setQueryError] = useState();
   const classes = schema.data?.classes ?? [];
   const expandedClass = classes.find((schemaClass) => schemaClass.name === className);
   const noDatabase = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
   const headline = name ? schema : databases.data ? noDatabase : databases;
   return html`
-    <${Headline} question="What is in my database?" resource=${headline} />
-    ${name && html`<label class="choice">Database <select
-      onChange=${(event) => { location.hash = buildHash("data", event.target.value); }}>
-      <${Options} names=${names} selected=${name} /></select></label>`}
+    <${Headline} question=${suffix ? "What was in my database?" : "What is in my database?"} resource=${headline} />
+    <div class="choice menus"><${SourceMenus} sources=${sources}
+      onChoose=${(chosen) => { location.hash = buildHash("data", chosen); }} /></div>
+    ${suffix && schema.data && html`<${Changes} key=${name} source=${name} records=${schema.data.records} />
+      <h2>Classes in the snapshot</h2>`}
     ${classes.length > 0 && html`<div class="scroll"><table class="wide">
       <${TableHead} names=${["Class", "Extends", ">Records", "Properties", "Indexes"]} />
       <tbody>${classes.map((schemaClass) => html`<tr key=${schemaClass.name}>
@@ -100,21 +142,23 @@ export function DatabaseView({ route: [database, className] }) {
       </tbody></table></div>`}`;
 }
 
-export function QueryView({ route: [database, mode = "table", statement = ""] }) {
-  const databases = usePolling("databases", 0);
-  const names = databases.data?.databases ?? [];
-  const name = database || names[0] || "";
+export function QueryView({ route: [source, mode = "table", statement = ""] }) {
+  const sources = useSources(source);
+  const { name } = sources;
+  const form = useRef();
   const [lastOutcome, setLastOutcome] = useState();
   const [repeats, setRepeats] = useState(0);
   const runKey = JSON.stringify([name, mode, statement, repeats]);
   const outcome = lastOutcome?.runKey === runKey ? lastOutcome : undefined;
+  function runQuery(chosen) {
+    const fields = Object.fromEntries(new FormData(form.current));
+    const previousHash = location.hash;
+    location.hash = buildHash("query", chosen, fields.mode, fields.statement.trim());
+    if (location.hash === previousHash) setRepeats(repeats + 1);
+  }
   function submitQuery(event) {
     event.preventDefault();
-    const fields = Object.fromEntries(new FormData(event.target.closest("form")));
-    // Until the databases are known, the form has none.
-    const previousHash = location.hash;
-    location.hash = buildHash("query", fields.database ?? name, fields.mode, fields.statement.trim());
-    if (location.hash === previousHash) setRepeats(repeats + 1);
+    runQuery(name);
   }
   const [singular, plural] = mode === "graph" ? ["vertex", "vertices"] : ["row", "rows"];
   const elapsedText = outcome?.ms === undefined ? "" : ` in ${Math.round(outcome.ms)} ms`;
@@ -127,14 +171,14 @@ export function QueryView({ route: [database, mode = "table", statement = ""] })
     headline = buildHeadline("good", `${formatNumber(outcome.count)} ${noun}${elapsedText}.`);
   }
   return html`
-    <${Headline} question="What does this query return?" resource=${headline} />
-    <form class="query" onSubmit=${submitQuery}>
+    <${Headline} question=${`What does this query return${sources.suffix ? " in the snapshot" : ""}?`}
+      resource=${headline} />
+    <form class="query" ref=${form} onSubmit=${submitQuery}>
       <textarea name="statement" aria-label="Query" rows="3" spellcheck="false" key=${statement}
         defaultValue=${statement}
         onKeyDown=${(event) =>
           event.key === "Enter" && (event.ctrlKey || event.metaKey) && submitQuery(event)}></textarea>
-      <div><label>Database <select name="database" onChange=${submitQuery}>
-        <${Options} names=${names} selected=${name} /></select></label>
+      <div><${SourceMenus} sources=${sources} onChoose=${runQuery} />
         <fieldset><legend class="visually-hidden">Result</legend>${Object.entries(MODES).map(([key, title]) => html`
           <label><input type="radio" name="mode" value=${key} checked=${key === mode}
             onChange=${submitQuery} /><span>${title}</span></label>`)}</fieldset>

@@ -1,0 +1,140 @@
+"""quiesce diff."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from quiesce.client import Client
+from quiesce.errors import DatabasesDiffer, UnknownDatabase
+from quiesce.sql.database_access import DatabaseView
+from quiesce.text import escape_to_single_line, format_amount
+from quiesce_core.orientdb import Difference
+from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
+from quiesce_tools.cli.completion import complete_databases, complete_snapshots
+from quiesce_tools.cli.options import (
+    LONG_TIMEOUT_S,
+    add_cluster_id_option,
+    add_source_options,
+    cluster_option,
+    find_credentials,
+    resolve_addresses,
+)
+from quiesce_tools.cli.output import Output, pass_output, truncate_cell
+from quiesce_tools.cli.snapshot_source import SnapshotSource, open_snapshot
+
+_SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
+_MAX_VALUE_WIDTH = 80
+
+
+@click.command(name="diff")
+@click.argument("snapshot", shell_complete=complete_snapshots)
+@click.argument("other", required=False, shell_complete=complete_snapshots)
+@click.option(
+    "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
+)
+@click.option(
+    "--class", "classes", multiple=True, metavar="NAME", help="Only this class and its sub-classes. Repeatable."
+)
+@click.option("--records", is_flag=True, help="List each record that differs.")
+@click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
+@add_source_options
+@add_cluster_id_option
+@cluster_option
+@pass_output
+def run_diff(
+    output: Output,
+    snapshot: str,
+    other: str | None,
+    database: str,
+    classes: tuple[str, ...],
+    records: bool,
+    fields: bool,
+    repository: str,
+    coordinator: str,
+    cluster_id: str,
+    cluster: str | None,
+) -> None:
+    """Show what has changed in a database since a snapshot.
+
+    $ quiesce diff latest --database shop
+
+    SNAPSHOT is an id, or `latest`. It is compared with the snapshot OTHER, or else with the database as it is now.
+    Records are paired by id. A record that differs only in its version is equal.
+
+    The exit code is 0 if nothing differs, and 11 otherwise.
+    """
+    source = SnapshotSource(repository, coordinator, cluster_id)
+    with ExitStack() as stack:
+        before = stack.enter_context(open_snapshot(source, snapshot, database))
+        if other is not None:
+            after = stack.enter_context(open_snapshot(source, before.name if other == snapshot else other, database))
+            diff = DatabaseDiff.between_points(before.database, after.database, classes)
+            after_text, after_json, after_cluster_id = str(after), after.to_json(), after.cluster_id
+        else:
+            # With the address of a repository, the option has not looked for a cluster.
+            cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
+            client = stack.enter_context(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)))
+            view = _open_live_view(stack, client, database)
+            diff = DatabaseDiff.with_live_database(before.database, view, classes)
+            after_text, after_cluster_id = "now", client.cluster_id or ""
+            after_json = {"snapshot": None, "cluster_id": after_cluster_id, "exists": view is not None}
+        output.print_message(f"Database `{database}`, from {before} to {after_text}.")
+        if not after_json.get("exists", True):
+            output.print_message(f"The cluster has no database `{database}` now.")
+        elif not diff.is_same_database or before.cluster_id != after_cluster_id:
+            output.print_message(
+                "Note: the database was replaced, or is in another cluster. Equal ids may name unrelated records."
+            )
+        for difference in diff.iter_records():
+            if records or fields:
+                _print_record(output, difference, with_fields=fields)
+    _print_summary(output, diff, {"database": database, "before": before.to_json(), "after": after_json})
+    if diff.total:
+        raise DatabasesDiffer(database=database, count=diff.total)
+
+
+def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:
+    try:
+        return stack.enter_context(client.open_view(database))
+    except UnknownDatabase:
+        return None
+
+
+def _print_record(output: Output, difference: RecordDifference, *, with_fields: bool) -> None:
+    fields = difference.list_fields() if with_fields else []
+    if output.structured:
+        json_form = {"change": difference.change, "rid": str(difference.rid), "class": difference.class_name}
+        details = {"fields": list(map(field_to_json, fields))} if with_fields else {}
+        output.print_document({"type": "record", **json_form, **details})
+        return
+    lines = [f"{_SIGNS[difference.change]} {difference.rid} {difference.class_name}"]
+    lines += (f"    {_format_field(output, field, both_sides=difference.change == 'changed')}" for field in fields)
+    output.print_text("\n".join(map(escape_to_single_line, lines)))
+
+
+def _format_field(output: Output, field: Difference, *, both_sides: bool = True) -> str:
+    texts = [text or "(nothing)" for text in (field.left, field.right) if both_sides or text is not None]
+    if output.output_format != "wide":
+        texts = [truncate_cell(text, _MAX_VALUE_WIDTH, "…") for text in texts]
+    return f"{field.path}: {' -> '.join(texts)}"
+
+
+def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) -> None:
+    json_form = diff.summarize()
+    if output.structured:
+        output.print_result(sides | json_form, "")
+        return
+    for difference in diff.schema:
+        line = f"{_SIGNS[classify_difference(difference)]} {difference.what} {difference.name}"
+        output.print_text(
+            escape_to_single_line(f"{line}: {_format_field(output, difference)}" if difference.path else line)
+        )
+    if rows := [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]:
+        columns = ("class", ">before", ">after", ">added", ">removed", ">changed")
+        output.print_table(columns, (tuple(asdict(row).values()) for row in rows), {})
+    summary = ", ".join(f"{json_form[name]:,} {name}" for name in (*_SIGNS, "unchanged"))
+    output.print_text(f"Records: {summary}. Schema: {format_amount(len(diff.schema), 'changes')}.")

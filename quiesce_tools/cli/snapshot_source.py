@@ -1,0 +1,84 @@
+"""Turns the snapshot that a user names into a database to read. The console and `quiesce diff` use it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from quiesce.text import format_rfc3339, format_time
+from quiesce_tools.cli.options import find_credentials, is_repository_address
+
+if TYPE_CHECKING:
+    from quiesce.records.point_database import PointDatabase
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotSource:
+    """Where snapshots are looked for: the values of `add_source_options` and `add_cluster_id_option`."""
+
+    # An address, the name of a repository of the coordinator, or empty for its default.
+    repository: str
+    coordinator: str
+    cluster_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedSnapshot:
+    """One database of a snapshot, and what the user may know about that snapshot."""
+
+    database: PointDatabase
+    # What `open_snapshot` takes to open the same state again. It is never `latest`.
+    name: str
+    # Unix milliseconds.
+    taken_ms: int
+    cluster_id: str
+    database_names: Sequence[str]
+
+    def __str__(self) -> str:
+        return f"snapshot {self.name} of {format_time(self.taken_ms)}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return what identifies the snapshot, for programs."""
+        return {"snapshot": self.name, "taken": format_rfc3339(self.taken_ms), "cluster_id": self.cluster_id}
+
+
+@contextmanager
+def open_snapshot(source: SnapshotSource, snapshot: str, database: str) -> Iterator[OpenedSnapshot]:
+    """Open a database of a snapshot, which is given by its id or as `latest`.
+
+    With the address of a repository, this process reads it, and pins the snapshot if it may write there. Otherwise the
+    coordinator serves the records.
+
+    Raises:
+        UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
+        NotAllowed, RepositoryUnusable, DamagedObject: it cannot be read.
+    """
+    if not is_repository_address(source.repository):
+        from quiesce.client import SnapshotRecords
+
+        with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
+            served = records.open(snapshot, database, repository=source.repository, cluster_id=source.cluster_id)
+            summary = served.snapshot
+            yield OpenedSnapshot(
+                served, summary.id, summary.log_position.time_ms, summary.cluster_id, summary.databases
+            )
+        return
+    # Imported here, because a console on a cluster must start quickly.
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.recovery_point import RecoveryPoint
+    from quiesce_core.repository.removal import pin_while_reading
+
+    repository = open_repository(source.repository)
+    manifest = repository.find_snapshot(snapshot, source.cluster_id)
+    with pin_while_reading(
+        repository, manifest.snapshot_id, "its records are being read", on_pin_failure=lambda _: None
+    ):
+        yield OpenedSnapshot(
+            RecoveryPoint(repository, manifest).open_database(database),
+            manifest.snapshot_id,
+            manifest.log_position.time_ms,
+            manifest.cluster_id,
+            [summary.name for summary in manifest.databases],
+        )
