@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quiesce.errors import InvalidRequest, NoLeader
-from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_SOURCES
+from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest, AuditEntry
 from quiesce_core.server import audit_trail
 from quiesce_core.server.audit_trail import NOT_RECORDED, REFUSED, AuditTrail
@@ -101,3 +101,17 @@ async def test_pending_entries_are_flushed_on_shutdown() -> None:
     await asyncio.wait([running])
     assert sent[1].id == sent[2].id
     assert [entry.count for request in sent for entry in request.entries] == [1, 1, 1, 2]
+
+
+def test_equal_reads_share_an_entry_and_others_get_their_own() -> None:
+    now = [0]
+    trail = AuditTrail(lambda: now[0])
+
+    def read(user: str = "ada", database: str = "shop") -> bool:
+        return trail.note_first_of_its_kind(AuditEntry(user=user, subject={"database": database}))
+
+    assert [read(), read(), read("bob"), read(database="blog")] == [True, False, True, True]
+    now[0] = AUDIT_REPEAT_S * 1_000
+    assert [read(), read()] == [True, False]
+    assert all(read(database=str(number)) for number in range(2 * AUDIT_PENDING_ENTRIES))
+    assert len(trail._recorded_ms) == AUDIT_PENDING_ENTRIES

@@ -1,0 +1,240 @@
+"""The coordinator serves exactly what a repository has, in bounded parts, and only to those who may read it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from coordinator.repositories.access import resolve_repository
+from coordinator.repositories.known_repositories import KnownRepositories
+from coordinator.snapshots import records
+from coordinator.snapshots.records import SnapshotRecordsService
+from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
+from quiesce.errors import (
+    DamagedObject,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    NotAllowed,
+    ServerOverloaded,
+    SnapshotDeleted,
+    SnapshotReadTimeout,
+    UnknownRepository,
+)
+from quiesce.limits import SNAPSHOT_READS
+from quiesce.v1 import snapshot_records_pb2 as messages
+from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
+from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
+from quiesce.v1.record_pb2 import RecordId
+from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.server import RpcServer
+from quiesce_core.snapshot import decode_manifest
+from tests.unit.coordinator.fakes import FakeDocuments
+from tests.unit.coordinator.repositories.test_stalls import HangingMount
+from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.waiting import until
+
+pytestmark = pytest.mark.timeout(120)
+Result = TypeVar("Result")
+NO_CONTEXT: Any = None
+
+
+@dataclass
+class Site:
+    """A service over two repositories. The default one has snapshot `s1` of this cluster, `c1`."""
+
+    store: MemoryStore
+    repository: Repository
+    other_repository: Repository
+    members: MemberList
+    service: SnapshotRecordsService
+    address: str
+
+    async def read(self, action: Callable[[ServedDatabase], Result], snapshot_id: str = "latest") -> Result:
+        """Call `action` with database `world`, as the blocking client gives it."""
+
+        def open_and_call() -> Result:
+            with SnapshotRecords(self.address, insecure=True) as client:
+                return action(client.open(snapshot_id, "world"))
+
+        return await asyncio.to_thread(open_and_call)
+
+    async def get(self, snapshot_id: str, repository: str = "") -> messages.SnapshotRecordList:
+        """Ask the service itself for one record, without Open."""
+        request = messages.GetSnapshotRecordsRequest(
+            repository=repository, snapshot_id=snapshot_id, database="world", ids=[RecordId(cluster=3)]
+        )
+        return await self.service.Get(request, NO_CONTEXT)
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    repository, other = (open_repository(tmp_path / name, create=True) for name in ("default", "other"))
+    store, members = build_sample_store(), MemberList(cluster_id="c1")
+    take_snapshot(store, repository, "s1")
+    configured = {"default": repository.location, "other": other.location}
+
+    async def fetch_members() -> MemberList:
+        return members
+
+    service = SnapshotRecordsService(
+        known_repositories=KnownRepositories(FakeDocuments(), configured),
+        locate=lambda name: resolve_repository(name, configured),
+        fetch_members=fetch_members,
+        address="here",
+    )
+    server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)
+    add_SnapshotRecordsServicer_to_server(service, server.grpc)
+    yield Site(store, repository, other, members, service, f"127.0.0.1:{await server.start([])}")
+    await server.stop(0)
+
+
+def log_in(*roles: Any, databases: tuple[str, ...] = ()) -> None:
+    CALLER.set(Caller.from_user(User(name="ada", roles=roles, databases=databases)))
+
+
+@pytest.mark.parametrize("answer_bytes", [150, 20_000, 4 << 20])
+async def test_served_database_equals_that_in_the_repository(
+    site: Site, monkeypatch: pytest.MonkeyPatch, answer_bytes: int
+) -> None:
+    """Small answers end inside pages and segments."""
+    monkeypatch.setattr(records, "SNAPSHOT_READ_BYTES", answer_bytes)
+    monkeypatch.setattr(records, "_GET_PAGES_BYTES", answer_bytes * 100)
+    # A page of three segments.
+    for position in (1, 2, 3):
+        site.store.put(1, 9, position, b'{"text":"%s"}' % (b"x" * (3 << 20)))
+    point = RecoveryPoint(site.repository, take_snapshot(site.store, site.repository, "s2")[0])
+    direct = point.open_database("world")
+    pages = random.Random(1).sample(direct.list_pages(), 8)
+    ids = [(9, 2), (3, 7), (3, 8), (-1, -1), (9, 1 << 62), (3, 7), (77, 0), (3, 3 * 1024)]
+
+    def compare(served: ServedDatabase) -> None:
+        assert (served.snapshot.id, served.definition) == ("s2", direct.definition)
+        assert list(served.list_pages()) == list(direct.list_pages())
+        batches = list(served.read_pages(pages))
+        assert all(len({(record.cluster, record.position // 1024) for record in batch}) == 1 for batch in batches)
+        assert [record for batch in batches for record in batch] == [
+            record for batch in direct.read_pages(pages) for record in batch
+        ]
+        assert served.get_records(ids) == direct.get_records(ids)
+        assert [
+            (segment.cluster, segment.page, segment.digest, segment.frame) for segment in served.read_segments()
+        ] == [
+            (row.cluster, row.page, row.digest, frame)
+            for row, frame, _ in point.read_segments(point.list_rows("world"))
+        ]
+
+    await site.read(compare)
+
+
+async def test_latest_is_resolved_once(site: Site) -> None:
+    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
+        world = await client.open("latest", "world")
+        site.store.put(1, 3, 0, b'{"n":-1}')
+        take_snapshot(site.store, site.repository, "s2")
+        assert [row["n"] async for row in world.query("SELECT n FROM #3:0 WHERE n < ?", 1)] == [0]
+        newer = await client.open("latest", "world")
+        assert [row["n"] async for row in newer.query("SELECT n FROM #3:0")] == [-1]
+    with pytest.raises(InvalidRequest, match="latest"):
+        await site.get("latest")
+
+
+async def test_latest_means_this_cluster_in_a_shared_repository(site: Site) -> None:
+    site.store.put(1, 3, 0, b"{}")
+    take_snapshot(site.store, site.repository, "s2", cluster_id="foreign")
+    assert await site.read(lambda served: served.snapshot.id) == "s1"
+
+
+@pytest.mark.parametrize("packs_are_gone", [False, True])
+async def test_deletion_under_a_reader_is_named_and_is_no_damage(site: Site, packs_are_gone: bool) -> None:
+    def delete_and_read(served: ServedDatabase) -> None:
+        pages = served.list_pages()
+        remove_snapshot(site.repository, "s1", lambda _: None, now_ms=0)
+        for pack in list(site.repository.objects.list_objects("packs")) if packs_are_gone else ():
+            site.repository.objects.delete(pack.name)
+        list(served.read_pages(pages))
+
+    with pytest.raises(SnapshotDeleted, match="s1"):
+        await site.read(delete_and_read)
+
+
+async def test_missing_pack_is_damage(site: Site) -> None:
+    for pack in list(site.repository.objects.list_objects("packs")):
+        site.repository.objects.delete(pack.name)
+    with pytest.raises(DamagedObject):
+        await site.get("s1")
+
+
+async def test_caller_names_only_configured_repositories_and_existing_databases(site: Site, tmp_path: Path) -> None:
+    take_snapshot(site.store, tmp_path / "secret", "s1")
+    with pytest.raises(UnknownRepository):
+        await site.get("s1", str(tmp_path / "secret"))
+    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
+        with pytest.raises(DatabaseNotInSnapshot, match="s1"):
+            await client.open("latest", "system")
+
+
+@pytest.mark.parametrize(
+    ("name", "left_at", "is_own"),
+    [("c1", 1 << 20, True), ("c1", 5, False), ("staging", 1 << 20, False), ("c1", None, False)],
+    ids=["restored", "after the restore", "staging", "stranger of the same name"],
+)
+async def test_snapshot_of_another_cluster_needs_the_right_to_restore(
+    site: Site, name: str, left_at: int | None, is_own: bool
+) -> None:
+    ancestors = [] if left_at is None else [ClusterAncestor(cluster_id="c1", index=left_at)]
+    site.members.CopyFrom(MemberList(cluster_id="c2", cluster_name=name, ancestors=ancestors))
+    # After this call the database is open, and that must not help the next caller.
+    log_in(ROLE_READER, ROLE_OPERATOR)
+    assert (await site.get("s1")).records
+    log_in(ROLE_READER)
+    listed = await site.service.List(messages.ListReadableSnapshotsRequest(), NO_CONTEXT)
+    assert len(listed.snapshots) == is_own
+    if is_own:
+        assert (await site.get("s1")).records
+    else:
+        with pytest.raises(NotAllowed, match="another cluster"):
+            await site.get("s1")
+
+
+async def test_user_learns_nothing_about_other_databases(site: Site) -> None:
+    take_snapshot(site.store, site.repository, "s2", databases=("atlas",))
+    log_in(ROLE_READER, databases=("world",))
+    listed = await site.service.List(messages.ListReadableSnapshotsRequest(), NO_CONTEXT)
+    assert [(snapshot.id, snapshot.databases) for snapshot in listed.snapshots] == [("s1", ["world"])]
+    request = messages.OpenSnapshotDatabaseRequest(snapshot_id="s1", database="world")
+    opened = await site.service.Open(request, NO_CONTEXT)
+    assert b"atlas" not in opened.SerializeToString()
+    assert [database.name for database in decode_manifest(opened.manifest).databases] == ["world"]
+
+
+async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_snapshot(site.store, site.other_repository, "s1")
+    mount = HangingMount(monkeypatch)
+    mount.hang(site.repository.location)
+    try:
+        with monkeypatch.context() as impatient:
+            impatient.setattr(records, "SNAPSHOT_READ_S", 0)
+            impatient.setattr(records, "_QUEUE_S", 0.01)
+            for _ in range(SNAPSHOT_READS):
+                with pytest.raises(SnapshotReadTimeout):
+                    await site.get("s1")
+            await until(lambda: len(mount.waiting_calls) == SNAPSHOT_READS)
+            with pytest.raises(ServerOverloaded):
+                await site.get("s1")
+        assert (await site.get("s1", "other")).records
+    finally:
+        mount.repair()
+    monkeypatch.setattr(records, "_QUEUE_S", 60)
+    assert (await site.get("s1")).records
