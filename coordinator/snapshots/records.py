@@ -282,7 +282,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return _OpenDatabase(own_point, own_point.open_database(name), own_point.list_rows(name))
 
         key = location, snapshot_id, name
-        opened = self._open_databases.get(key) or await self._threads.run_with_repository(location, open_in_repository)
+        if key in self._open_databases:
+            opened = self._open_databases[key]
+        else:
+            opened = await self._threads.run_with_repository(location, open_in_repository)
         self._close_database(key)
         self._open_databases[key] = opened
         opened.idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close_database, key)

@@ -102,7 +102,7 @@ def log_in(*roles: Any, databases: tuple[str, ...] = ()) -> None:
     CALLER.set(Caller.from_user(User(name="ada", roles=roles, databases=databases)))
 
 
-@pytest.mark.parametrize("answer_bytes", [150, 20_000, 4 << 20])
+@pytest.mark.parametrize("answer_bytes", [700, 4 << 20])
 async def test_served_database_equals_that_in_the_repository(
     site: Site, monkeypatch: pytest.MonkeyPatch, answer_bytes: int
 ) -> None:

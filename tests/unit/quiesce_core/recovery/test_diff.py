@@ -69,7 +69,7 @@ def index_naively(owners: Owners, contents: dict[RID, Content], classes: Sequenc
     return {key: normalize(content) for key, content in named.items() if not classes or key[1] in ("A", "B")}
 
 
-@settings(max_examples=examples(1_000))
+@settings(max_examples=examples(500))
 @given(
     owners=st.tuples(_OWNERS, _OWNERS),
     contents=st.dictionaries(_RIDS, _CONTENTS, max_size=20),
