@@ -1641,6 +1641,20 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"abs(now.unix_ms - alert.sent_ms) >= REPEAT_MS": "False"},
     ),
     Mutant(
+        "staging-reads-production-snapshots",
+        breaks="a reader of a staging cluster can read the snapshots of production",
+        kill="pytest tests/unit/coordinator/snapshots/test_records.py -k another_cluster",
+        where="coordinator.snapshots.records:is_own_snapshot",
+        changes={"has_own_name and lineage.includes(manifest)": "lineage.includes(manifest)"},
+    ),
+    Mutant(
+        "diff-counts-rewritten-records",
+        breaks="a record with the same fields in another order counts as changed",
+        kill="pytest tests/unit/quiesce_core/recovery/test_diff.py",
+        where="quiesce_core.recovery.diff:_has_other_content",
+        changes={"any(_diff_fields(before, after))": "True"},
+    ),
+    Mutant(
         "unknown-counts-as-resolved",
         breaks="a coordinator that loses its cluster reports the end of all alerts",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k is_not_resolved",

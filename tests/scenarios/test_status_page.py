@@ -111,29 +111,32 @@ def get_headline(page: Page) -> Locator:
     return page.locator(".headline .first")
 
 
-def submit_password(page: Page, password: str) -> None:
-    page.get_by_label("User").fill("ada")
+def submit_password(page: Page, password: str, user: str = "ada") -> None:
+    page.get_by_label("User").fill(user)
     page.get_by_label("Password").fill(password)
     page.get_by_role("button", name="Log in").click()
 
 
-def log_in(page: Page) -> None:
+def log_in(page: Page, user: str = "ada") -> None:
     """On a busy machine, an attempt may time out."""
 
     def try_log_in() -> bool:
         with page.expect_response(lambda response: response.request.method == "POST") as answer:
-            submit_password(page, _PASSWORD)
+            submit_password(page, _PASSWORD, user)
         return answer.value.ok
 
     until(try_log_in, 180, "the user is logged in", every_s=3)
 
 
-def paste_into_shell(page: Page, site: Production, parent: Locator) -> str:
-    """Copy a command with its button, run it in the operator's shell, and return its output."""
+def paste_into_shell(page: Page, site: Production, parent: Locator, *, confirm: bool = False) -> str:
+    """Copy a command with its button, run it in the operator's shell, and return its output.
+
+    The shell has no terminal. With `confirm`, the question of the command is answered in advance.
+    """
     parent.get_by_role("button", name="Copy").first.click()
     parent.get_by_role("button", name="Copied").wait_for()
     command = page.evaluate("navigator.clipboard.readText()")
-    script = f'quiesce() {{ "{sys.executable}" -m quiesce_tools "$@"; }}\n{command}'
+    script = f'quiesce() {{ "{sys.executable}" -m quiesce_tools "$@"; }}\n{command}{" --yes" * confirm}'
     process = subprocess.run(
         ["sh", "-c", script], cwd=site.operator, env=site.environment, capture_output=True, text=True, check=False
     )
@@ -160,6 +163,73 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     lose_repository(page, site)
     lose_daemons(page, site)
     assert page.evaluate("[...shownControls].filter((kind) => !usedControls.has(kind))") == []
+
+
+def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
+    site.run("policies", "run", _SECOND_POLICY, "--wait")
+    with site.connect_application() as client:
+        for statement in (
+            "UPDATE Person SET name = 'Oops' WHERE number < 3",
+            "DELETE FROM Person WHERE number = 7",
+            "INSERT INTO Person SET number = 100",
+            "CREATE PROPERTY Person.age INTEGER",
+            "DELETE VERTEX Friend WHERE name = 'Bob'",
+        ):
+            client.command("people", statement)
+        client.drop_database("orders")
+    arguments = ("users", "create", "bob", "--role", "reader", "--database", "people", "--password-file", "-")
+    assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120).code
+    changes, databases = page.get_by_role("region", name="Changes"), page.get_by_label("Database")
+    verdict = changes.locator(".verdict")
+
+    log_in(page, "bob")
+    open_view(page, "Data")
+    page.get_by_label("As of").select_option(index=1)
+    expect(verdict).to_contain_text("3 records removed, 4 changed, 1 added. 1 change of the schema.")
+    expect(databases.locator("option")).to_have_text(["people"])
+    changes.get_by_role("button", name="Person").click()
+    expect(changes.locator(".inside tbody tr").first).to_contain_text('name: "Person 0" → "Oops"')
+    changes.get_by_role("button", name="Recover #").first.click()
+    take_screenshot(page, site, "snapshot-changes")
+    paste_into_shell(page, site, changes.locator(".inside tbody"), confirm=True)
+    page.reload()
+    expect(verdict).to_contain_text("3 records removed, 3 changed")
+    for class_name in ("Person", "Friend"):
+        changes.get_by_role("button", name=class_name).click()
+        paste_into_shell(page, site, changes.locator(".inside .remedy"), confirm=True)
+    page.reload()
+    expect(verdict).to_contain_text("0 records removed, 0 changed, 1 added.")
+
+    page.get_by_role("link", name="Friend").click()
+    page.get_by_role("link", name="Show it as a graph").click()
+    expect(get_headline(page)).to_have_text("2 vertices.")
+    page.get_by_role("radio", name="Table").click()
+    page.get_by_label("Query", exact=True).fill("SELECT count(*) AS people FROM Person")
+    page.get_by_role("button", name="Run").click()
+    page.get_by_role("cell", name="20", exact=True).wait_for()
+    take_screenshot(page, site, "snapshot-query")
+    snapshot_url = page.url
+    page.get_by_label("As of").select_option(label="now")
+    page.get_by_role("cell", name="21", exact=True).wait_for()
+    page.goto(snapshot_url.replace("/people%40", "/orders%40"))
+    expect(page.locator(".headline")).to_contain_text("lacks the right read in database orders")
+
+    page.get_by_role("button", name="Log out").click()
+    log_in(page)
+    open_view(page, "Data")
+    page.get_by_label("As of").select_option(index=1)
+    verdict.wait_for()
+    paste_into_shell(page, site, changes.locator(".remedy").last, confirm=True)
+    page.reload()
+    expect(verdict).to_contain_text("Nothing differs.")
+    databases.select_option(label="orders")
+    expect(verdict).to_contain_text("The cluster has no database orders now.")
+    take_screenshot(page, site, "snapshot-dropped")
+    paste_into_shell(page, site, changes, confirm=True)
+    page.reload()
+    expect(verdict).to_contain_text("Nothing differs.")
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
 def use_data_view(page: Page) -> None:
