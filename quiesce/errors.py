@@ -417,8 +417,8 @@ class IndexNotInSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 class SnapshotReadOnly(NotApplied, status=Status.FAILED_PRECONDITION):
-    """Database `{database}` is open in a snapshot, and a snapshot cannot be changed. `quiesce recover` brings its
-    records into the cluster.
+    """Database `{database}` is open in a snapshot, and a snapshot cannot be changed. Run the statement on the
+    cluster.
     """
 
 
@@ -524,7 +524,7 @@ class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
 
 class SnapshotDeleted(UnknownSnapshot):
     """Snapshot {snapshot_id} is no longer in repository {repository}: it was deleted while you were reading it. Open
-    another snapshot. `quiesce snapshots pin` keeps a snapshot for as long as you need it.
+    another snapshot. To keep one for as long as you need it, pin it: see `quiesce snapshots pin --help`.
     """
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotSource:
+class SnapshotLocation:
     """Where snapshots are looked for: the values of `add_source_options` and `add_cluster_id_option`."""
 
     # An address, the name of a repository of the coordinator, or empty for its default.
@@ -45,7 +45,7 @@ class OpenedSnapshot:
 
 
 @contextmanager
-def open_snapshot(source: SnapshotSource, snapshot: str, database: str) -> Iterator[OpenedSnapshot]:
+def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Iterator[OpenedSnapshot]:
     """Open a database of a snapshot, which is given by its id or as `latest`.
 
     With the address of a repository, this process reads it, and pins the snapshot if it may write there. Otherwise the

@@ -24,7 +24,7 @@ from quiesce_tools.cli.options import (
     resolve_addresses,
 )
 from quiesce_tools.cli.output import Output, pass_output, truncate_cell
-from quiesce_tools.cli.snapshot_source import SnapshotSource, open_snapshot
+from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80
@@ -67,7 +67,7 @@ def run_diff(
 
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
-    source = SnapshotSource(repository, coordinator, cluster_id)
+    source = SnapshotLocation(repository, coordinator, cluster_id)
     with ExitStack() as stack:
         before = stack.enter_context(open_snapshot(source, snapshot, database))
         if other is not None:

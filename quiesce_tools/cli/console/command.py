@@ -74,14 +74,14 @@ def run_console(
     from quiesce.client import Client
     from quiesce_tools.cli.console.interpreter import read_script, run_script
     from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
-    from quiesce_tools.cli.snapshot_source import SnapshotSource
+    from quiesce_tools.cli.snapshot_source import SnapshotLocation
 
     session: ConsoleSession
     if snapshot is None:
         client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
         session = ConsoleSession(client, cluster, coordinator)
     else:
-        session = SnapshotSession(SnapshotSource(repository, coordinator, cluster_id), snapshot, database)
+        session = SnapshotSession(SnapshotLocation(repository, coordinator, cluster_id), snapshot, database)
         output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
     with contextlib.closing(session):
         if database and snapshot is None:

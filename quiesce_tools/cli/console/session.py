@@ -19,7 +19,7 @@ from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
-from quiesce_tools.cli.snapshot_source import SnapshotSource, open_snapshot
+from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 
 Result = TypeVar("Result")
 
@@ -139,7 +139,7 @@ class SnapshotSession(ConsoleSession):
     It raises the errors of `open_snapshot`.
     """
 
-    def __init__(self, source: SnapshotSource, snapshot: str, database: str) -> None:
+    def __init__(self, source: SnapshotLocation, snapshot: str, database: str) -> None:
         super().__init__(None, "", "", database)
         self._source = source
         self._cleanup = ExitStack()

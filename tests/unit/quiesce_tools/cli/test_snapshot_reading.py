@@ -13,7 +13,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.snapshot_source import SnapshotSource
+from quiesce_tools.cli.snapshot_source import SnapshotLocation
 from tests.unit.nodes.offline.restored import back_up, new_replica
 from tests.unit.nodes.state.entries import alter, create, delete, new_class, update, write
 from tests.unit.quiesce_core.repository.points import fill_replica
@@ -91,7 +91,7 @@ def test_console_refuses_before_it_asks_or_runs_anything(
 
 
 def test_console_pins_its_snapshot_while_it_is_open(repository: str) -> None:
-    session = SnapshotSession(SnapshotSource(repository, "", ""), "latest", "shop")
+    session = SnapshotSession(SnapshotLocation(repository, "", ""), "latest", "shop")
     session.use_database("blog")
     assert list(read_pin_reasons(open_repository(repository), 0)) == ["s2"]
     session.close()
