@@ -54,7 +54,7 @@ from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.manifest import LATEST, TableSummary, Totals, encode_manifest
+from quiesce_core.snapshot.manifest import LATEST, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
@@ -171,7 +171,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             lambda opened: messages.OpenSnapshotDatabaseResponse(
                 snapshot=snapshot,
                 database=opened.database.definition,
-                manifest=encode_manifest(_reduce_manifest(manifest, request.database)),
+                manifest=encode_manifest(reduce_manifest(manifest, request.database)),
             ),
         )
 
@@ -362,35 +362,6 @@ def _describe_snapshot(manifest: Manifest, caller: Caller | None) -> messages.Re
         cluster_name=Lineage.from_manifest(manifest).name,
         databases=[name for name in names if caller is None or caller.can_use_database(name)],
         complete=manifest.complete,
-    )
-
-
-def _reduce_manifest(manifest: Manifest, name: str) -> Manifest:
-    """Return what a reader of one database may know of a manifest. A new field stays secret until it is added here."""
-    source = manifest.source
-    if source is not None:
-        indexes = [index for index in source.unbuilt_indexes if index.database == name]
-        source = msgspec.structs.replace(source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
-    no_digest = "0" * 64
-    return Manifest(
-        snapshot_id=manifest.snapshot_id,
-        cluster_id=manifest.cluster_id,
-        cluster_name=manifest.cluster_name,
-        ancestors=manifest.ancestors,
-        authority_fingerprints=manifest.authority_fingerprints,
-        node_id=manifest.node_id,
-        log_position=manifest.log_position,
-        started_ms=manifest.started_ms,
-        ended_ms=manifest.ended_ms,
-        software=manifest.software,
-        source=source,
-        databases=[database for database in manifest.databases if database.name == name],
-        complete=False,
-        content_id=no_digest,
-        table=TableSummary(no_digest, 0, 0),
-        packs=[],
-        totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
-        base=None,
     )
 
 
