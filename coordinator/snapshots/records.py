@@ -172,6 +172,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 snapshot=snapshot,
                 database=opened.database.definition,
                 manifest=encode_manifest(reduce_manifest(manifest, request.database)),
+                from_encrypted_repository=opened.point.repository.protection.encrypted,
             ),
         )
 

@@ -98,6 +98,7 @@ class AsyncServedDatabase:
         snapshot: the id, the log position with its time, and the cluster of the snapshot.
         definition: the schema, with the numbers of records.
         manifest: the snapshot's manifest, reduced to this database.
+        from_encrypted_repository: whether the snapshot is stored with encryption.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class AsyncServedDatabase:
         self.snapshot = response.snapshot
         self.definition = response.database
         self.manifest = response.manifest
+        self.from_encrypted_repository = response.from_encrypted_repository
         self._client = client
         self._repository = repository
 
@@ -145,6 +147,7 @@ class ServedDatabase:
         self.snapshot = database.snapshot
         self.definition: Database = database.definition
         self.manifest = database.manifest
+        self.from_encrypted_repository = database.from_encrypted_repository
         self._database = database
         self._loop = loop
         self._pages: list[PageSummary] | None = None

@@ -194,10 +194,13 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
+    FROM_ENCRYPTED_REPOSITORY_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """A manifest that describes only this database: without packs, policies, users and repositories. The content id, the
     table and the totals are those of no snapshot. For a program that writes the segments into a snapshot of its own.
     """
+    from_encrypted_repository: _builtins.bool
+    """The repository is encrypted. A program that saves the records should encrypt them too, unless its user objects."""
     @_builtins.property
     def snapshot(self) -> Global___ReadableSnapshot: ...
     @_builtins.property
@@ -210,10 +213,11 @@ class OpenSnapshotDatabaseResponse(_message.Message):
         snapshot: Global___ReadableSnapshot | None = ...,
         database: _database_pb2.Database | None = ...,
         manifest: _builtins.bytes = ...,
+        from_encrypted_repository: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "manifest", b"manifest", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "from_encrypted_repository", b"from_encrypted_repository", "manifest", b"manifest", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,23 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from quiesce.text import format_rfc3339, format_time
 from quiesce_tools.cli.options import find_credentials, is_repository_address
+from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
 
 if TYPE_CHECKING:
     from quiesce.records.point_database import PointDatabase
+    from quiesce_core.repository import RecoveryPoint
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotLocation:
-    """Where snapshots are looked for: the values of `add_source_options` and `add_cluster_id_option`."""
+    """Where snapshots are looked for: the values of `add_source_options` and the options beside it."""
 
     # An address, the name of a repository of the coordinator, or empty for its default.
     repository: str
     coordinator: str
     cluster_id: str
+    # For snapshot files.
+    passphrase_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +51,7 @@ class OpenedSnapshot:
 
 @contextmanager
 def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Iterator[OpenedSnapshot]:
-    """Open a database of a snapshot, which is given by its id or as `latest`.
+    """Open a database of a snapshot, which is given by its id, as `latest`, or as the path of a snapshot file.
 
     With the address of a repository, this process reads it, and pins the snapshot if it may write there. Otherwise the
     coordinator serves the records.
@@ -54,7 +59,12 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Ite
     Raises:
         UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
         NotAllowed, RepositoryUnusable, DamagedObject: it cannot be read.
+        The errors of `open_snapshot_file`.
     """
+    if is_snapshot_file(snapshot):
+        point = open_user_file(Path(snapshot), source.passphrase_file, check_packs=False)
+        yield _open_database(point, snapshot, database)
+        return
     if not is_repository_address(source.repository):
         from quiesce.client import SnapshotRecords
 
@@ -75,10 +85,11 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Ite
     with pin_while_reading(
         repository, manifest.snapshot_id, "its records are being read", on_pin_failure=lambda _: None
     ):
-        yield OpenedSnapshot(
-            RecoveryPoint(repository, manifest).open_database(database),
-            manifest.snapshot_id,
-            manifest.log_position.time_ms,
-            manifest.cluster_id,
-            [summary.name for summary in manifest.databases],
-        )
+        yield _open_database(RecoveryPoint(repository, manifest), manifest.snapshot_id, database)
+
+
+def _open_database(point: RecoveryPoint, snapshot: str, database: str) -> OpenedSnapshot:
+    manifest = point.manifest
+    names = [summary.name for summary in manifest.databases]
+    taken_ms = manifest.log_position.time_ms
+    return OpenedSnapshot(point.open_database(database), snapshot, taken_ms, manifest.cluster_id, names)

@@ -16,6 +16,7 @@ from quiesce.errors import (
     InvalidStatement,
     NotAllowed,
     NotAuthenticated,
+    PassphraseRequired,
     QuiesceError,
     SnapshotDeleted,
     StatementNotSupported,
@@ -125,6 +126,17 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         assert 'name: "Person 15000" -> "Oops"' in answer.output, answer.error
         assert "0 added, 0 removed, 2 changed, 19,998 unchanged" in answer.output
     assert site.try_run("diff", "latest", "--database", "orders", **analyst).code == 0
+
+    save = ("snapshots", "save", first_id, "orders.snapshot")
+    refused(site.try_run(*save, **analyst), PassphraseRequired, "--plain")
+    refused(site.try_run(*save, "--plain", "--database", "people", **analyst), NotAllowed, "people")
+    refused(site.try_run(*save, "--plain", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
+    assert "Databases: orders. 20,000 records" in site.run(*save, "--plain", **analyst)
+    assert site.try_run("diff", "orders.snapshot", first_id, "--database", "orders", **analyst).code == 0
+    assert site.run_json(*save, "--plain", "--overwrite")["databases"] == ["orders", "people"]
+    restored = site.run_json("restore", "orders.snapshot", "--data", "copy", "--nodes", "1")
+    original = site.run_json("snapshots", "show", first_id)["manifest"]
+    assert (restored["content_id"], restored["users"], restored["policies"]) == (original["content_id"], None, [])
 
     with SnapshotRecords(addresses, ca=site.application_ca, token=tokens["analyst"]) as records:
         assert [list(snapshot.databases) for snapshot in records.list()] == [["orders"]] * 2

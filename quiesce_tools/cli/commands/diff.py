@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 import click
@@ -24,6 +25,7 @@ from quiesce_tools.cli.options import (
     resolve_addresses,
 )
 from quiesce_tools.cli.output import Output, pass_output, truncate_cell
+from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
@@ -43,6 +45,7 @@ _MAX_VALUE_WIDTH = 80
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
 @add_source_options
 @add_cluster_id_option
+@add_passphrase_option
 @cluster_option
 @pass_output
 def run_diff(
@@ -56,18 +59,19 @@ def run_diff(
     repository: str,
     coordinator: str,
     cluster_id: str,
+    passphrase_file: Path | None,
     cluster: str | None,
 ) -> None:
     """Show what has changed in a database since a snapshot.
 
     $ quiesce diff latest --database shop
 
-    SNAPSHOT is an id, or `latest`. It is compared with the snapshot OTHER, or else with the database as it is now.
-    Records are paired by id. A record that differs only in its version is equal.
+    SNAPSHOT is an id, `latest`, or a file. It is compared with the snapshot OTHER, or else with the database as it is
+    now. Records are paired by id. A record that differs only in its version is equal.
 
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
-    source = SnapshotLocation(repository, coordinator, cluster_id)
+    source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
     with ExitStack() as stack:
         before = stack.enter_context(open_snapshot(source, snapshot, database))
         if other is not None:

@@ -35,6 +35,7 @@ from quiesce_core.repository.summary import summarise_all_snapshots, summarise_s
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 from quiesce_tools.cli.commands.policies import retention_decision_to_json
+from quiesce_tools.cli.commands.snapshot_save import save_snapshot_command
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
 from quiesce_tools.cli.formatting import (
     build_impact_properties,
@@ -82,7 +83,7 @@ def resolve_snapshot_id(coordinator: str, snapshot_id: str, cluster_id: str, rep
 @add_source_options
 @click.pass_context
 def snapshots_group(ctx: click.Context, repository: str, coordinator: str) -> None:
-    """List, show, verify, pin and delete snapshots. Without a subcommand: list.
+    """List, show, verify, save, pin and delete snapshots. Without a subcommand: list.
 
     $ quiesce snapshots
     """
@@ -90,6 +91,9 @@ def snapshots_group(ctx: click.Context, repository: str, coordinator: str) -> No
         ctx.invoke(list_snapshots, repository=repository, coordinator=coordinator)
     elif repository:
         raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
+
+
+snapshots_group.add_command(save_snapshot_command)
 
 
 @snapshots_group.command(name="list")

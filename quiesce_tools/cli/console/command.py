@@ -18,6 +18,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.snapshot_files import add_passphrase_option
 
 
 @click.command(name="console")
@@ -36,13 +37,14 @@ from quiesce_tools.cli.output import Output, pass_output
 @click.option(
     "--snapshot",
     shell_complete=complete_snapshots,
-    metavar="ID",
+    metavar="ID|FILE",
     help="Query this snapshot, or `latest`, instead of the cluster. Needs --database.",
 )
 @add_yes_option
 @cluster_option
 @add_source_options
 @add_cluster_id_option
+@add_passphrase_option
 @pass_output
 def run_console(
     output: Output,
@@ -54,6 +56,7 @@ def run_console(
     repository: str,
     coordinator: str,
     cluster_id: str,
+    passphrase_file: Path | None,
 ) -> None:
     """Run commands of OrientDB's console on a cluster, or on a snapshot.
 
@@ -81,7 +84,8 @@ def run_console(
         client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
         session = ConsoleSession(client, cluster, coordinator)
     else:
-        session = SnapshotSession(SnapshotLocation(repository, coordinator, cluster_id), snapshot, database)
+        source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
+        session = SnapshotSession(source, snapshot, database)
         output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
     with contextlib.closing(session):
         if database and snapshot is None:
