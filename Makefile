@@ -93,7 +93,7 @@ nemesis: $(BUILT) ## Kill, stop, partition and slow down five nodes, and judge w
 	@$(BIN)/python -m tests.nemesis --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
-deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup; SAMPLE=4, POINTS="part of a name"
+deaths: $(BUILT) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
 	@$(BIN)/python -m tests.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
 .PHONY: upgrade

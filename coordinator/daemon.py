@@ -27,6 +27,9 @@ from coordinator.monitoring.heartbeats import Heartbeats
 from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState, build_condition_metrics
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
+from coordinator.recovery.jobs import RecoveryJobs
+from coordinator.recovery.process import RecoveryProcesses
+from coordinator.recovery.service import RECOVERIES_SERVICE, RecoveriesService
 from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import Pruner
@@ -47,6 +50,7 @@ from quiesce.v1 import (
     drill_pb2_grpc,
     health_pb2_grpc,
     policy_pb2_grpc,
+    recovery_pb2_grpc,
     retention_pb2_grpc,
     snapshot_pb2_grpc,
     snapshot_records_pb2_grpc,
@@ -62,7 +66,7 @@ from quiesce_core.snapshot import build_snapshot_id
 
 log = structlog.get_logger()
 
-SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE]
+SERVICES = [BACKUPS_SERVICE, SNAPSHOTS_SERVICE, POLICIES_SERVICE, DRILLS_SERVICE, RETENTION_SERVICE, RECOVERIES_SERVICE]
 # These work on every coordinator, not only on the leader.
 STANDBY_SERVICES = [TRANSFER_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE]
 # The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
@@ -115,6 +119,29 @@ def make_transfers(config: CoordinatorConfig) -> TransferService:
     spool = Spool(config.transfer_directory, max_bytes=config.transfer_limit, max_transfers=config.transfers)
     stall_s = config.timeouts.stall_ms / 1000
     return TransferService(spool=spool, cluster=config.cluster, stall_s=stall_s, idle_s=TRANSFER_IDLE_S)
+
+
+def serve_recoveries(
+    config: CoordinatorConfig,
+    server: RpcServer,
+    client: AsyncClient,
+    repositories: Repositories,
+    leadership: Leadership,
+) -> RecoveryJobs:
+    """Add the service for recoveries to a server, and return their jobs."""
+    processes = RecoveryProcesses(
+        cluster=config.cluster,
+        repositories=repositories,
+        locate=lambda repository: resolve_repository(repository, config.repositories),
+        directory=config.transfer_directory / "recoveries",
+        max_bytes=config.transfer_limit,
+        stall_s=config.timeouts.stall_ms / 1000,
+    )
+    jobs = RecoveryJobs(
+        client=client, processes=processes, leadership=leadership, clock_ms=clock_ms, new_id=generate_id
+    )
+    recovery_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, processes), server.grpc)
+    return jobs
 
 
 @contextlib.asynccontextmanager
@@ -282,6 +309,7 @@ async def _serve_cluster(
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
+        recoveries = serve_recoveries(config, server, client, repositories, leadership)
         await server.set_serving("", True)
         for name in (*SERVICES, *STANDBY_SERVICES):
             await server.set_serving(name, name in STANDBY_SERVICES)
@@ -297,7 +325,7 @@ async def _serve_cluster(
 
         endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
         leader_loops = [
-            jobs.run_as_leader, scheduler.run,
+            jobs.run_as_leader, scheduler.run, recoveries.run_as_leader,
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
         ]  # fmt: skip
         audit_task = (

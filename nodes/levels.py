@@ -23,6 +23,8 @@ UNICODE_LEVEL = 3
 TEMPORARY_IDS_LEVEL = 3
 # From this level on, a write can put a record back under its old id, and stores keep the highest versions.
 PUT_LEVEL = 3
+# From this level on, a drop keeps the next ids of its database, and a database can be recovered.
+RECOVERY_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,
@@ -30,6 +32,8 @@ _COMMAND_LEVELS = {
     "compute_checksums": CHECKSUMS_LEVEL,
     "record_verification": CHECKSUMS_LEVEL,
     "rebuild_index": UNICODE_LEVEL,
+    "set_key_owners": RECOVERY_LEVEL,
+    "publish_recovered": RECOVERY_LEVEL,
 }
 
 

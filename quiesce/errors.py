@@ -954,6 +954,52 @@ class DatabaseNotRestored(DamagedStore):
     """
 
 
+class DatabaseNotInSnapshot(UnknownDatabase):
+    """Snapshot {snapshot_id} has no database `{database}`. If the database was dropped, choose an older snapshot:
+    `quiesce snapshots` lists them.
+    """
+
+
+class DatabaseIncomplete(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Snapshot {snapshot_id} has only a part of database `{database}`, which was being imported. Choose a later
+    snapshot.
+    """
+
+
+class RecoveryTargetExists(DatabaseExists):
+    """Database `{database}` already exists. Nothing was changed. Add `--as NAME` to recover the database beside it, or
+    `--replace`, which keeps the present one under another name.
+    """
+
+
+class RecoveryTooLarge(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
+    """The recovery needs more than {limit}. Recover less at a time, or restore the snapshot into a new cluster."""
+
+
+class RecoveredDatabaseDiffers(NotApplied, status=Status.DATA_LOSS):
+    """The recovered database differs from the snapshot: {detail}. Nothing was changed. Check the snapshot with
+    `quiesce snapshots verify`, and recover it again or choose another one.
+    """
+
+
+class RecoveryRefused(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The recovery cannot run now: {detail}. Nothing was changed. Try again later."""
+
+
+class RecoveryCancelled(QuiesceError, status=Status.CANCELLED):
+    """Recovery {job_id} was cancelled. Nothing was changed."""
+
+
+class RecoveryInterrupted(QuiesceError, status=Status.ABORTED):
+    """The recovery was interrupted: {detail}. Nothing was changed. Run it again."""
+
+
+class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNKNOWN_OUTCOME):
+    """Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. The same command with
+    --dry-run shows what is left.
+    """
+
+
 class SnapshotBeingRemoved(QuiesceError, status=Status.FAILED_PRECONDITION, retryable=True):
     """Snapshot `{snapshot_id}` in repository {repository} is being deleted by {by}. Choose another snapshot, or try
     again in a moment: if the deletion is abandoned, the snapshot stays.

@@ -45,6 +45,14 @@ RESPONSE_BYTES = 4 * MEBIBYTE
 DATABASES = 1_000
 DEFINITION_BYTES = 8 * MEBIBYTE
 DEFINITIONS_BYTES = 16 * MEBIBYTE
+# The dropped and replaced databases whose next record ids the cluster remembers for recoveries, and their bytes.
+# Both are rules of the replicated state: a change needs a new level.
+FORMER_DATABASES = 100
+FORMER_DATABASES_BYTES = MEBIBYTE
+# Recoveries that run at the same time, and as many dry runs. The memory and the seconds for the process of each.
+RECOVERIES = 2
+RECOVERY_MEMORY_BYTES = 2_048 * MEBIBYTE
+RECOVERY_S = 24 * 3_600
 # The users of one cluster, the tokens of one user, and the databases that a user can be limited to. Every node keeps
 # them in memory.
 USERS = 1_000
@@ -83,6 +91,8 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
     "/quiesce.v1.Records/Lookup": 4 * MEBIBYTE,
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
+    "/quiesce.v1.Databases/SetKeyOwners": DEFINITION_BYTES,
+    "/quiesce.v1.Databases/PublishRecovered": DEFINITION_BYTES,
     "/quiesce.v1.Transfers/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,
     "/quiesce.v1.Query/Command": MEBIBYTE,

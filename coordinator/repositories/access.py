@@ -412,10 +412,10 @@ class Repositories:
 
         return await self._threads.run_with_repository(location, read_details)
 
-    async def find_manifest(self, location: str, snapshot_id: str) -> Manifest:
+    async def find_manifest(self, location: str, snapshot_id: str, cluster_id: str = "") -> Manifest:
         """Return the manifest of a snapshot; see `Repository.find_snapshot`."""
         return await self._threads.run_with_repository(
-            location, lambda repository: repository.find_snapshot(snapshot_id)
+            location, lambda repository: repository.find_snapshot(snapshot_id, cluster_id)
         )
 
     async def find_latest_in_history(self, location: str, lineage: Lineage) -> Manifest:

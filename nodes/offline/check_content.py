@@ -23,7 +23,7 @@ from nodes.store.metadata import StoreState
 from quiesce.errors import QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.peer_pb2 import Outcome, RebuildProgress
+from quiesce.v1.peer_pb2 import FormerDatabases, Outcome, RebuildProgress
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import record_hash
 from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
@@ -100,7 +100,9 @@ class ContentCheck:
         if key in _STATE_KEYS:
             # Already read as part of the state.
             return
-        if kind == keys.COUNTERS_PREFIX:
+        if key == keys.FORMER_DATABASES:
+            FormerDatabases.FromString(value)
+        elif kind == keys.COUNTERS_PREFIX:
             next_position, count = keys.unpack_value(keys.COUNTERS_VALUE, value)
             meta.counters[keys.parse_counters_key(key)] = next_position, count
         elif kind == keys.CHECKSUM_PREFIX:

@@ -14,11 +14,16 @@ import structlog
 from nodes.levels import CHECKSUMS_LEVEL
 from nodes.raft import Consensus
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider
-from nodes.service.validation import needs_stepwise_index_build, validate_alter_request, validate_database_name
+from nodes.service.validation import (
+    needs_stepwise_index_build,
+    validate_alter_request,
+    validate_database_name,
+    validate_used_ids,
+)
 from nodes.state import ReplicatedState
 from nodes.state.commands import INDEX_BUILDS_LEVEL
-from quiesce.errors import InvalidRequest, QuiesceError, UnknownDatabase
-from quiesce.limits import INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
+from quiesce.errors import BatchTooLarge, InvalidRequest, QuiesceError, UnknownDatabase
+from quiesce.limits import BATCH_OPERATIONS, INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce.v1.peer_pb2 import BuildIndex, ComputeChecksums
@@ -93,6 +98,23 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         return strip_definition_if_too_large(
             (await self._proposals.propose(timeout_s=timeout_s, publish_database=request)).database, limit
         )
+
+    async def SetKeyOwners(
+        self, request: database_pb2.SetKeyOwnersRequest, context: Context
+    ) -> database_pb2.SetKeyOwnersResponse:
+        """Propose the owners of keys in a database that is being recovered."""
+        if len(request.owners) > BATCH_OPERATIONS:
+            raise BatchTooLarge(size=len(request.owners), unit="keys", limit=BATCH_OPERATIONS)
+        await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), set_key_owners=request)
+        return database_pb2.SetKeyOwnersResponse()
+
+    async def PublishRecovered(
+        self, request: database_pb2.PublishRecoveredRequest, context: Context
+    ) -> database_pb2.PublishRecoveredResponse:
+        """Propose that the recovery of a database is complete."""
+        validate_used_ids(request.source)
+        await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), publish_recovered=request)
+        return database_pb2.PublishRecoveredResponse()
 
     async def List(
         self, request: database_pb2.ListDatabasesRequest, context: Context

@@ -76,7 +76,9 @@ _MAX_TOKEN_REFRESHES = 20
 _TOKEN_REFRESH_TIMEOUT_S = 2.0
 # Commands that make the store grow. Those that are in neither set work on any disk: leases end, nodes are replaced, and
 # dropping a database frees space.
-_SPACE_CONSUMING_COMMANDS = frozenset({"create_database", "alter_schema", "build_index", "publish_database"})
+_SPACE_CONSUMING_COMMANDS = frozenset(
+    {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners"}
+)
 # What a backup needs. These commands may use the reserve.
 _BACKUP_COMMANDS = frozenset({"open_session", "drain", "checkpoint"})
 

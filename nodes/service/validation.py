@@ -94,6 +94,15 @@ def _validate_json(text: bytes, expected_type: Any, description: str) -> None:
         raise InvalidRequest(detail=f"{description} is not the JSON that an export needs: {error}") from None
 
 
+def validate_used_ids(used: database_pb2.UsedIds) -> None:
+    """Check the next ids of a database in a snapshot. Raises InvalidRequest if one is out of range."""
+    location = f"the next ids of database `{used.name}`"
+    # The next id is one above the highest, if all are used.
+    validate_rid(location, max(used.next_cluster - 1, 0), 0)
+    for cluster, position in used.next_positions.items():
+        validate_rid(location, cluster, max(position - 1, 0))
+
+
 def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: StoreView) -> bool:
     """Return whether the new indexes of a request have too many records to be filled at once.
 

@@ -17,7 +17,7 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, checksums, databases, divergence, leases, membership, rebuilds
+from nodes.state import audit, checksums, databases, divergence, leases, membership, rebuilds, recovery
 from nodes.state.sessions import encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
@@ -67,8 +67,11 @@ _DETERMINISTIC_EXCEPTIONS = (
 # Commands that read and change the store directly. All earlier changes must be in the store before them, and none of
 # their own, not even the log time: after a crash, the store must have the state of exactly the earlier commands.
 _DIRECT_STORE_COMMANDS = frozenset(
-    {"alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "rebuild_index"}
-)
+    {
+        "alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "publish_recovered",
+        "rebuild_index",
+    }
+)  # fmt: skip
 _log = structlog.get_logger(__name__)
 # From this level on, new indexes are built in steps: see docs/decisions/0059.
 INDEX_BUILDS_LEVEL = 1
@@ -193,6 +196,12 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         return Outcome(done=Done())
     if kind == "publish_database":
         return Outcome(database=databases.publish_database(working, command.publish_database, index, position.number))
+    if kind == "set_key_owners":
+        recovery.set_key_owners(working, command.set_key_owners)
+        return Outcome(done=Done())
+    if kind == "publish_recovered":
+        recovery.publish_recovered(working, command.publish_recovered, index)
+        return Outcome(done=Done())
     if kind in ("drain", "renew_drain", "undrain", "checkpoint"):
         return _apply_lease_command(working, command, kind, position)
     if kind == "change_account":

@@ -5,6 +5,7 @@ Before each of these commands, all earlier changes are in the store (see `apply_
 
 from __future__ import annotations
 
+from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
@@ -109,6 +110,7 @@ def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
 
     A batch removes ranges before it writes keys. So earlier changes must be in the store already.
     """
+    remember_used_ids(working, schema)
     working.remove_database(schema.name)
     begin, end = keys.get_database_range(schema.id)
     pending = working.pending

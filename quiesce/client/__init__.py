@@ -14,6 +14,7 @@ from quiesce.client.blocking import (
     Client,
     Drills,
     Policies,
+    Recoveries,
     Retention,
     SnapshotRecords,
     Snapshots,
@@ -29,6 +30,7 @@ from quiesce.client.coordinator import (
     AsyncSnapshots,
     AsyncTransfers,
 )
+from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
 from quiesce.client.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
 
@@ -40,6 +42,7 @@ __all__ = [
     "AsyncClient",
     "AsyncDrills",
     "AsyncPolicies",
+    "AsyncRecoveries",
     "AsyncRetention",
     "AsyncScan",
     "AsyncServedDatabase",
@@ -55,6 +58,7 @@ __all__ = [
     "LookupResult",
     "Matches",
     "Policies",
+    "Recoveries",
     "Retention",
     "Scan",
     "ServedDatabase",

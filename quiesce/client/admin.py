@@ -31,6 +31,7 @@ from quiesce.v1.audit_pb2 import (
     AuditEntry,
     ListAuditEntriesRequest,
 )
+from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
     CheckpointPosition,
@@ -316,6 +317,23 @@ class AsyncAdmin:
         operation = "recording the verification"
         await self._calls.call_leader(
             lambda node: node.node.RecordVerification, request, operation, Idempotency.IDEMPOTENT
+        )
+
+    async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
+        """Set the owners of DICTIONARY keys in a database that is being recovered. Only daemons may do this."""
+        await self._calls.call_leader(
+            lambda node: node.databases.SetKeyOwners, request, "setting the owners of keys", Idempotency.IDEMPOTENT
+        )
+
+    async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
+        """Check a recovered database, and give it its name. Only daemons may do this.
+
+        Raises:
+            DatabaseExists, RecoveredDatabaseDiffers, LevelTooLow, ...: the database is still hidden.
+            OutcomeUnknown: the answer was lost. The database may be published some seconds later.
+        """
+        await self._calls.call_leader(
+            lambda node: node.databases.PublishRecovered, request, "publishing the database", Idempotency.IDEMPOTENT
         )
 
     async def delete_checkpoint(self, node_id: int, epoch: int, *, fence: int = 0) -> None:

@@ -25,6 +25,7 @@ from quiesce.client.coordinator import (
     AsyncTransfers,
 )
 from quiesce.client.record_change import ChangeFunction, RecordChange
+from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.client.results import AsyncScan, Scan
 from quiesce.client.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.records import RID, Record
@@ -247,6 +248,8 @@ class Admin(Blocking[AsyncAdmin]):
     take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)
     compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
     record_verification = make_blocking_method(AsyncAdmin.record_verification)
+    set_key_owners = make_blocking_method(AsyncAdmin.set_key_owners)
+    publish_recovered = make_blocking_method(AsyncAdmin.publish_recovered)
     delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
     release_space = make_blocking_method(AsyncAdmin.release_space)
     get_client_latency = make_blocking_method(AsyncAdmin.get_client_latency)
@@ -479,6 +482,18 @@ class Drills(CoordinatorClient[AsyncDrills]):
 
     run = make_blocking_iterator(AsyncDrills.run)
     list = make_blocking_method(AsyncDrills.list)
+
+
+class Recoveries(CoordinatorClient[AsyncRecoveries]):
+    """The blocking form of AsyncRecoveries."""
+
+    _async_class = AsyncRecoveries
+
+    run = make_blocking_iterator(AsyncRecoveries.run)
+    watch = make_blocking_iterator(AsyncRecoveries.watch)
+    cancel = make_blocking_method(AsyncRecoveries.cancel)
+    get = make_blocking_method(AsyncRecoveries.get)
+    list = make_blocking_method(AsyncRecoveries.list)
 
 
 class Retention(CoordinatorClient[AsyncRetention]):

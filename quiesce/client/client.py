@@ -379,8 +379,10 @@ class AsyncClient:
         request = database_pb2.GetDatabaseRequest(name=name, max_response_bytes=MESSAGE_BYTES)
         return await self._calls.call_any_node(lambda node: node.databases.Get, request, "asking for the database")
 
-    async def create_database(self, name: str, *, importing: bool = False) -> Database:
+    async def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
+
+        The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
 
         Raises:
             DatabaseExists: there is a database with this name.
@@ -388,7 +390,10 @@ class AsyncClient:
         """
         arguments.check_text("name", name, "the name of a database")
         request = arguments.build_message(
-            database_pb2.CreateDatabaseRequest, name=name, importing=importing, request_id=uuid.uuid4().hex
+            database_pb2.CreateDatabaseRequest,
+            name=name,
+            importing=importing,
+            request_id=request_id or uuid.uuid4().hex,
         )
         return await self._calls.call_leader(
             lambda node: node.databases.Create, request, "creating the database", Idempotency.IDEMPOTENT

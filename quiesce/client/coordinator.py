@@ -214,6 +214,37 @@ class AsyncCoordinatorClient(Generic[Stub]):
             finally:
                 await responses.aclose()
 
+    async def _follow_job(
+        self,
+        stream: AsyncGenerator[Response, None],
+        get_job_id: Callable[[Response], str],
+        watch: Callable[[str], AsyncGenerator[Response, None]],
+    ) -> AsyncGenerator[Response, None]:
+        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over.
+
+        `get_job_id` returns an empty id if there is no job to follow.
+        """
+        job_id, disconnected_s = "", 0.0
+        while True:
+            try:
+                async with contextlib.aclosing(stream):
+                    async for progress in stream:
+                        job_id, disconnected_s = get_job_id(progress), 0.0
+                        yield progress
+                return
+            except (NotLeading, JobTakenOver, Unavailable, DeadlineExceeded) as error:
+                now = time.monotonic()
+                disconnected_s = disconnected_s or now
+                if not job_id or now - disconnected_s >= FAILOVER_S:
+                    raise
+                if isinstance(error, JobTakenOver):
+                    self.switch_coordinator(error)
+                await asyncio.sleep(_REWATCH_PAUSE_S)
+                stream = watch(job_id)
+            except (NotAuthenticated, NotAllowed, ServerOverloaded):
+                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
+                    raise
+
     def _open_stream(
         self,
         select_method: Callable[
@@ -335,29 +366,12 @@ class AsyncBackups(AsyncCoordinatorClient["backup_pb2_grpc.BackupsAsyncStub"]):
     async def _follow_job_progress(
         self, stream: AsyncGenerator[JobProgress, None], *, full: bool = False
     ) -> AsyncGenerator[JobProgress, None]:
-        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
-        job_id, disconnected_s = "", 0.0
-        while True:
-            try:
-                async with contextlib.aclosing(stream):
-                    async for progress in stream:
-                        job_id, disconnected_s = progress.job.id, 0.0
-                        if full and not progress.job.full:
-                            raise FullBackupUnsupported(process=f"the coordinator of job {job_id}")
-                        yield progress
-                return
-            except (NotLeading, JobTakenOver, Unavailable, DeadlineExceeded) as error:
-                now = time.monotonic()
-                disconnected_s = disconnected_s or now
-                if not job_id or now - disconnected_s >= FAILOVER_S:
-                    raise
-                if isinstance(error, JobTakenOver):
-                    self.switch_coordinator(error)
-                await asyncio.sleep(_REWATCH_PAUSE_S)
-                stream = self._open_watch_stream(job_id)
-            except (NotAuthenticated, NotAllowed, ServerOverloaded):
-                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", happened=bool(job_id)):
-                    raise
+        followed = self._follow_job(stream, lambda progress: progress.job.id, self._open_watch_stream)
+        async with contextlib.aclosing(followed):
+            async for progress in followed:
+                if full and not progress.job.full:
+                    raise FullBackupUnsupported(process=f"the coordinator of job {progress.job.id}")
+                yield progress
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job."""

@@ -44,7 +44,7 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     RIGHT_BACKUP: _Right.ValueType  # 7
     """Make, verify and pin snapshots, and run restore drills."""
     RIGHT_RESTORE: _Right.ValueType  # 8
-    """Restore a snapshot into new nodes."""
+    """Restore a snapshot into new nodes, and recover its data into the running cluster."""
     RIGHT_RETENTION: _Right.ValueType  # 9
     """Delete snapshots that are not protected, and change policies."""
     RIGHT_PURGE: _Right.ValueType  # 10
@@ -79,7 +79,7 @@ RIGHT_MONITOR: Right.ValueType  # 6
 RIGHT_BACKUP: Right.ValueType  # 7
 """Make, verify and pin snapshots, and run restore drills."""
 RIGHT_RESTORE: Right.ValueType  # 8
-"""Restore a snapshot into new nodes."""
+"""Restore a snapshot into new nodes, and recover its data into the running cluster."""
 RIGHT_RETENTION: Right.ValueType  # 9
 """Delete snapshots that are not protected, and change policies."""
 RIGHT_PURGE: Right.ValueType  # 10

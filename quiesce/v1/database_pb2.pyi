@@ -744,6 +744,206 @@ class PublishDatabaseRequest(_message.Message):
 Global___PublishDatabaseRequest: _TypeAlias = PublishDatabaseRequest  # noqa: Y015
 
 @_typing.final
+class SetKeyOwnersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Owner(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        CLUSTER_FIELD_NUMBER: _builtins.int
+        POSITION_FIELD_NUMBER: _builtins.int
+        key: _builtins.bytes
+        """The stored bytes of the key, without the ids of database and index: see docs/formats/index-key.md."""
+        cluster: _builtins.int
+        """A record that has the key. Not set: the key is removed."""
+        position: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.bytes = ...,
+            cluster: _builtins.int | None = ...,
+            position: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster", b"_cluster", "cluster", b"cluster"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster", b"_cluster", "cluster", b"cluster", "key", b"key", "position", b"position"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__cluster: _TypeAlias = _typing.Literal["cluster"]  # noqa: Y015
+        _WhichOneofArgType__cluster: _TypeAlias = _typing.Literal["_cluster", b"_cluster"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster) -> _WhichOneofReturnType__cluster | None: ...
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    INDEX_NAME_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    index_name: _builtins.str
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetKeyOwnersRequest.Owner]: ...
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        index_name: _builtins.str = ...,
+        owners: _abc.Iterable[Global___SetKeyOwnersRequest.Owner] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index_name", b"index_name", "owners", b"owners"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetKeyOwnersRequest: _TypeAlias = SetKeyOwnersRequest  # noqa: Y015
+
+@_typing.final
+class SetKeyOwnersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetKeyOwnersResponse: _TypeAlias = SetKeyOwnersResponse  # noqa: Y015
+
+@_typing.final
+class PublishRecoveredRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Tally(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CLUSTER_FIELD_NUMBER: _builtins.int
+        RECORDS_FIELD_NUMBER: _builtins.int
+        CHECKSUM_FIELD_NUMBER: _builtins.int
+        cluster: _builtins.int
+        records: _builtins.int
+        checksum: _builtins.bytes
+        """See docs/formats/record.md, "Rolling checksum"."""
+        def __init__(
+            self,
+            *,
+            cluster: _builtins.int = ...,
+            records: _builtins.int = ...,
+            checksum: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "cluster", b"cluster", "records", b"records"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    NEW_NAME_FIELD_NUMBER: _builtins.int
+    REPLACED_NAME_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TALLIES_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    """The hidden database, and the name that it gets."""
+    new_name: _builtins.str
+    replaced_name: _builtins.str
+    """If another database has `new_name`, it gets this name in the same step. Empty: the request is refused then."""
+    @_builtins.property
+    def source(self) -> Global___UsedIds:
+        """The database in the snapshot. Its `database_id` is 0 if the snapshot is not of this cluster or an ancestor."""
+
+    @_builtins.property
+    def tallies(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishRecoveredRequest.Tally]:
+        """What the record clusters must have. All others must be empty."""
+
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        new_name: _builtins.str = ...,
+        replaced_name: _builtins.str = ...,
+        source: Global___UsedIds | None = ...,
+        tallies: _abc.Iterable[Global___PublishRecoveredRequest.Tally] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "new_name", b"new_name", "replaced_name", b"replaced_name", "source", b"source", "tallies", b"tallies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PublishRecoveredRequest: _TypeAlias = PublishRecoveredRequest  # noqa: Y015
+
+@_typing.final
+class PublishRecoveredResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PublishRecoveredResponse: _TypeAlias = PublishRecoveredResponse  # noqa: Y015
+
+@_typing.final
+class UsedIds(_message.Message):
+    """The record ids that a database has given out or reserved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class NextPositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
+    NEXT_CLUSTER_FIELD_NUMBER: _builtins.int
+    NEXT_POSITIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    database_id: _builtins.int
+    next_cluster: _builtins.int
+    """The lowest record cluster id that was never used."""
+    @_builtins.property
+    def next_positions(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By record cluster id, also for dropped ones."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        database_id: _builtins.int = ...,
+        next_cluster: _builtins.int = ...,
+        next_positions: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "name", b"name", "next_cluster", b"next_cluster", "next_positions", b"next_positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsedIds: _TypeAlias = UsedIds  # noqa: Y015
+
+@_typing.final
 class AlterSchemaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -462,6 +462,8 @@ class Command(_message.Message):
     COMPUTE_CHECKSUMS_FIELD_NUMBER: _builtins.int
     RECORD_VERIFICATION_FIELD_NUMBER: _builtins.int
     REBUILD_INDEX_FIELD_NUMBER: _builtins.int
+    SET_KEY_OWNERS_FIELD_NUMBER: _builtins.int
+    PUBLISH_RECOVERED_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -534,6 +536,12 @@ class Command(_message.Message):
     def rebuild_index(self) -> Global___BuildIndex:
         """Level 3. The next step of the rebuild of a `ci` index."""
 
+    @_builtins.property
+    def set_key_owners(self) -> _database_pb2.SetKeyOwnersRequest:
+        """Level 3."""
+
+    @_builtins.property
+    def publish_recovered(self) -> _database_pb2.PublishRecoveredRequest: ...
     def __init__(
         self,
         *,
@@ -562,12 +570,14 @@ class Command(_message.Message):
         compute_checksums: Global___ComputeChecksums | None = ...,
         record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
         rebuild_index: Global___BuildIndex | None = ...,
+        set_key_owners: _database_pb2.SetKeyOwnersRequest | None = ...,
+        publish_recovered: _database_pb2.PublishRecoveredRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_key_owners", b"set_key_owners", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index", "set_key_owners", "publish_recovered"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -870,6 +880,28 @@ class BuildIndex(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BuildIndex: _TypeAlias = BuildIndex  # noqa: Y015
+
+@_typing.final
+class FormerDatabases(_message.Message):
+    """The databases that have lost their name since level 3, by a drop or a recovery. The oldest comes first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[_database_pb2.UsedIds]: ...
+    def __init__(
+        self,
+        *,
+        databases: _abc.Iterable[_database_pb2.UsedIds] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormerDatabases: _TypeAlias = FormerDatabases  # noqa: Y015
 
 @_typing.final
 class ComputeChecksums(_message.Message):

@@ -73,6 +73,8 @@ class RecoverRequest(_message.Message):
     ON_CONFLICT_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -89,6 +91,10 @@ class RecoverRequest(_message.Message):
     """Check everything and report each change, but change nothing."""
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    cluster_id: _builtins.str
+    """The name or id of the cluster that `latest` means. Empty: this cluster, if the repository has its snapshots."""
+    request_id: _builtins.str
+    """An id that the caller chooses, at most 100 characters. A repeated request with the same id follows the same job."""
     @_builtins.property
     def selection(self) -> Global___RecoverySelection:
         """Not set: the whole database."""
@@ -105,14 +111,91 @@ class RecoverRequest(_message.Message):
         on_conflict: Global___OnConflict.ValueType = ...,
         dry_run: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "dry_run", b"dry_run", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecoverRequest: _TypeAlias = RecoverRequest  # noqa: Y015
+
+@_typing.final
+class RecoveryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    job_id: _builtins.str
+    max_response_bytes: _builtins.int
+    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    def __init__(
+        self,
+        *,
+        job_id: _builtins.str = ...,
+        max_response_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "max_response_bytes", b"max_response_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryRequest: _TypeAlias = RecoveryRequest  # noqa: Y015
+
+@_typing.final
+class ListRecoveriesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: _builtins.int
+    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """Maximum number of recoveries, in all pages together. 0: all."""
+    max_response_bytes: _builtins.int
+    """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    page_token: _builtins.str
+    """For the next page: `next_page_token` of the last answer. The other fields must stay the same."""
+    def __init__(
+        self,
+        *,
+        limit: _builtins.int = ...,
+        max_response_bytes: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRecoveriesRequest: _TypeAlias = ListRecoveriesRequest  # noqa: Y015
+
+@_typing.final
+class ListRecoveriesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECOVERIES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Not empty: there are more. Send the request again with this `page_token`."""
+    @_builtins.property
+    def recoveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Recovery]: ...
+    def __init__(
+        self,
+        *,
+        recoveries: _abc.Iterable[Global___Recovery] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "recoveries", b"recoveries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRecoveriesResponse: _TypeAlias = ListRecoveriesResponse  # noqa: Y015
 
 @_typing.final
 class RecoverySelection(_message.Message):
@@ -187,9 +270,27 @@ class Recovery(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
+    ENDED_MS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    CANCELLING_FIELD_NUMBER: _builtins.int
+    WRITING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Empty in a dry run."""
     state: Global___RecoveryState.ValueType
+    user: _builtins.str
+    """Who has started it. Empty: the cluster has no users."""
+    started_ms: _builtins.int
+    """Unix milliseconds. `ended_ms` is 0 while the recovery runs."""
+    ended_ms: _builtins.int
+    attempts: _builtins.int
+    """1, and one more each time that the job has started again, such as after a takeover."""
+    cancelling: _builtins.bool
+    """A caller has asked to cancel the job."""
+    writing: _builtins.bool
+    """The job may have begun to write."""
     @_builtins.property
     def request(self) -> Global___RecoverRequest:
         """The request, with the id of the snapshot that was chosen."""
@@ -200,6 +301,10 @@ class Recovery(_message.Message):
     def report(self) -> Global___RecoveryReport:
         """Only with SUCCEEDED."""
 
+    @_builtins.property
+    def error(self) -> Global___RecoveryError:
+        """Only with FAILED and CANCELLED. The error says whether anything was changed."""
+
     def __init__(
         self,
         *,
@@ -208,14 +313,73 @@ class Recovery(_message.Message):
         request: Global___RecoverRequest | None = ...,
         progress: Global___RecoveryProgress | None = ...,
         report: Global___RecoveryReport | None = ...,
+        error: Global___RecoveryError | None = ...,
+        user: _builtins.str = ...,
+        started_ms: _builtins.int = ...,
+        ended_ms: _builtins.int = ...,
+        attempts: _builtins.int = ...,
+        cancelling: _builtins.bool = ...,
+        writing: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelling", b"cancelling", "ended_ms", b"ended_ms", "error", b"error", "id", b"id", "progress", b"progress", "report", b"report", "request", b"request", "started_ms", b"started_ms", "state", b"state", "user", b"user", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
+
+@_typing.final
+class RecoveryError(_message.Message):
+    """An error, as in docs/errors.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REASON_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SHOWS_RECORDS_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    message: _builtins.str
+    shows_records: _builtins.bool
+    """It may quote values of records. Then callers without RIGHT_READ get only the fields that have names and ids."""
+    @_builtins.property
+    def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        message: _builtins.str = ...,
+        shows_records: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "message", b"message", "reason", b"reason", "shows_records", b"shows_records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryError: _TypeAlias = RecoveryError  # noqa: Y015
 
 @_typing.final
 class RecoveryProgress(_message.Message):
@@ -284,12 +448,26 @@ Global___RecoveryReport: _TypeAlias = RecoveryReport  # noqa: Y015
 class WholeDatabaseReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    REPLACED_DATABASE_FIELD_NUMBER: _builtins.int
+    REPLACED_RECORDS_FIELD_NUMBER: _builtins.int
+    MISSING_INDEXES_FIELD_NUMBER: _builtins.int
+    replaced_database: _builtins.str
+    """The database that had the name: its new name, in a dry run its present one, and its records. Empty: there is none."""
+    replaced_records: _builtins.int
+    @_builtins.property
+    def missing_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Indexes that the snapshot lacks, because they were being built or had failed."""
+
     def __init__(
         self,
+        *,
+        replaced_database: _builtins.str = ...,
+        replaced_records: _builtins.int = ...,
+        missing_indexes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_indexes", b"missing_indexes", "replaced_database", b"replaced_database", "replaced_records", b"replaced_records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -41,6 +41,26 @@ class RecoveriesStub:
                 request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
                 _registered_method=True)
+        self.Watch = channel.unary_stream(
+                '/quiesce.v1.Recoveries/Watch',
+                request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
+                _registered_method=True)
+        self.Cancel = channel.unary_unary(
+                '/quiesce.v1.Recoveries/Cancel',
+                request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
+        self.Get = channel.unary_unary(
+                '/quiesce.v1.Recoveries/Get',
+                request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
+        self.List = channel.unary_unary(
+                '/quiesce.v1.Recoveries/List',
+                request_serializer=quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesResponse.FromString,
+                _registered_method=True)
 
 
 class RecoveriesServicer:
@@ -61,6 +81,36 @@ class RecoveriesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Watch(self, request, context):
+        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+        UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Cancel(self, request, context):
+        """Cancels a recovery, and answers after it has ended. It may still succeed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Get(self, request, context):
+        """Returns a recovery.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def List(self, request, context):
+        """Returns the last 100 recoveries and the running ones, newest first. In all methods, callers see only the recoveries
+        of their databases. Without RIGHT_READ, they see neither `where` nor values of records in errors.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RecoveriesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -68,6 +118,26 @@ def add_RecoveriesServicer_to_server(servicer, server):
                     servicer.Run,
                     request_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.SerializeToString,
+            ),
+            'Watch': grpc.unary_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.SerializeToString,
+            ),
+            'Cancel': grpc.unary_unary_rpc_method_handler(
+                    servicer.Cancel,
+                    request_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+            'Get': grpc.unary_unary_rpc_method_handler(
+                    servicer.Get,
+                    request_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+            'List': grpc.unary_unary_rpc_method_handler(
+                    servicer.List,
+                    request_deserializer=quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -99,6 +169,114 @@ class Recoveries:
             '/quiesce.v1.Recoveries/Run',
             quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.SerializeToString,
             quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Watch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/quiesce.v1.Recoveries/Watch',
+            quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Cancel(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Recoveries/Cancel',
+            quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__pb2.Recovery.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Get(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Recoveries/Get',
+            quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__pb2.Recovery.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def List(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Recoveries/List',
+            quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__pb2.ListRecoveriesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,18 @@ class RecoveriesStub:
     The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
     RIGHT_READ.
     """
+    Watch: _grpc.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]
+    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+    UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
+    """
+    Cancel: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]
+    """Cancels a recovery, and answers after it has ended. It may still succeed."""
+    Get: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]
+    """Returns a recovery."""
+    List: _grpc.UnaryUnaryMultiCallable[_recovery_pb2.ListRecoveriesRequest, _recovery_pb2.ListRecoveriesResponse]
+    """Returns the last 100 recoveries and the running ones, newest first. In all methods, callers see only the recoveries
+    of their databases. Without RIGHT_READ, they see neither `where` nor values of records in errors.
+    """
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
@@ -60,6 +72,18 @@ class RecoveriesAsyncStub(RecoveriesStub):
 
     The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
     RIGHT_READ.
+    """
+    Watch: _aio.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]  # type: ignore[assignment]
+    """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+    UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
+    """
+    Cancel: _aio.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    """Cancels a recovery, and answers after it has ended. It may still succeed."""
+    Get: _aio.UnaryUnaryMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    """Returns a recovery."""
+    List: _aio.UnaryUnaryMultiCallable[_recovery_pb2.ListRecoveriesRequest, _recovery_pb2.ListRecoveriesResponse]  # type: ignore[assignment]
+    """Returns the last 100 recoveries and the running ones, newest first. In all methods, callers see only the recoveries
+    of their databases. Without RIGHT_READ, they see neither `where` nor values of records in errors.
     """
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
@@ -80,6 +104,42 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
 
         The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
         RIGHT_READ.
+        """
+
+    @_abc_1.abstractmethod
+    def Watch(
+        self,
+        request: _recovery_pb2.RecoveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_recovery_pb2.RecoveryEvent], _abc.AsyncIterator[_recovery_pb2.RecoveryEvent]]:
+        """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
+        UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
+        """
+
+    @_abc_1.abstractmethod
+    def Cancel(
+        self,
+        request: _recovery_pb2.RecoveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
+        """Cancels a recovery, and answers after it has ended. It may still succeed."""
+
+    @_abc_1.abstractmethod
+    def Get(
+        self,
+        request: _recovery_pb2.RecoveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
+        """Returns a recovery."""
+
+    @_abc_1.abstractmethod
+    def List(
+        self,
+        request: _recovery_pb2.ListRecoveriesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.ListRecoveriesResponse, _abc.Awaitable[_recovery_pb2.ListRecoveriesResponse]]:
+        """Returns the last 100 recoveries and the running ones, newest first. In all methods, callers see only the recoveries
+        of their databases. Without RIGHT_READ, they see neither `where` nor values of records in errors.
         """
 
 def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -9,7 +9,7 @@ import random
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,8 @@ from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE
 
 # The command belongs to the layer above: see docs/design.md. Without -P, Python searches the current directory first,
 # and a user's `nodes.py` there would hide our package.
-QUIESCE_COMMAND = (sys.executable, "-P", "-m", "quiesce_tools")
+_RUN_MODULE, _COMMAND_MODULE = (sys.executable, "-P", "-m"), "quiesce_tools"
+QUIESCE_COMMAND = (*_RUN_MODULE, _COMMAND_MODULE)
 # `quiesce check` writes all its findings in one line.
 _LINE_BYTES = 16 << 20
 _KILL_TIMEOUT_S = 5.0
@@ -41,9 +42,19 @@ class ChildCommand:
 
     @classmethod
     async def start(
-        cls, arguments: Sequence[str], *, directory: Path, log_path: Path, capture_stdout: bool = False
+        cls,
+        arguments: Sequence[str],
+        *,
+        directory: Path,
+        log_path: Path,
+        capture_stdout: bool = False,
+        module: str = _COMMAND_MODULE,
+        stdin: bytes = b"",
+        variables: Mapping[str, str] | None = None,
     ) -> ChildCommand:
         """Start `quiesce ARGUMENTS` with its temporary files in `directory`. `read_lines` needs `capture_stdout`.
+
+        `module` runs in place of the command. `stdin` is its standard input, and `variables` add to its environment.
 
         Raises:
             OSError: the process cannot be started.
@@ -55,17 +66,24 @@ class ChildCommand:
             if name in _INHERITED_VARIABLES or not name.startswith(("QUIESCE_", NOTIFY_SOCKET))
         }
         return await cls.spawn(
-            [*QUIESCE_COMMAND, *arguments],
+            [*_RUN_MODULE, module, *arguments],
+            stdin=stdin,
             log_path=log_path,
             capture_stdout=capture_stdout,
-            env={**environment, "TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory)},
+            env={**environment, **(variables or {}), "TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory)},
             # Ctrl-C in the terminal must only reach the coordinator.
             start_new_session=True,
         )
 
     @classmethod
     async def spawn(
-        cls, command: Sequence[str], *, log_path: Path, capture_stdout: bool = False, **popen_options: Any
+        cls,
+        command: Sequence[str],
+        *,
+        log_path: Path,
+        capture_stdout: bool = False,
+        stdin: bytes = b"",
+        **popen_options: Any,
     ) -> ChildCommand:
         """Start any command, with further options of `subprocess.Popen`.
 
@@ -76,12 +94,16 @@ class ChildCommand:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid())),
                 *command,
-                stdin=asyncio.subprocess.DEVNULL,
+                stdin=asyncio.subprocess.PIPE if stdin else asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE if capture_stdout else output,
                 stderr=output,
                 limit=_LINE_BYTES,
                 **popen_options,
             )
+        if process.stdin is not None:
+            # The event loop sends the bytes in the background.
+            process.stdin.write(stdin)
+            process.stdin.close()
         return cls(process, log_path)
 
     @property

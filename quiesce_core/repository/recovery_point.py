@@ -49,7 +49,7 @@ CACHE_BYTES = 32 << 20
 _CACHED_RECORD_BYTES = 128
 # Native code returns records as a node stores them: docs/formats/node-directory.md. A key ends with the position.
 _POSITION = struct.Struct(">Q")
-_HEADER = struct.Struct(">IB")
+STORED_HEADER = struct.Struct(">IB")
 _DEFINITION = DATABASE_PAGE, 0
 _get_page = attrgetter("cluster", "page")
 
@@ -282,8 +282,8 @@ def _summarise_page(rows: list[SegmentRow]) -> PageSummary:
 
 
 def _build_record(cluster: int, key: bytes, value: bytes) -> Record:
-    version, kind = _HEADER.unpack_from(value)
-    return Record(cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[_HEADER.size :])
+    version, kind = STORED_HEADER.unpack_from(value)
+    return Record(cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[STORED_HEADER.size :])
 
 
 class _SegmentCache:

@@ -62,6 +62,7 @@ from quiesce.v1.access_pb2 import (
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.record_pb2 import CombineRequest
+from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit_trail import AuditTrail
 from quiesce_core.server.calls import Context, get_peer_host
@@ -116,6 +117,8 @@ _SUBJECT_FIELDS = (
     "job_id",
     "cluster_id",
     "dry_run",
+    "target",
+    "replace",
 )
 _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
@@ -170,8 +173,11 @@ class Caller:
         self.require_right(required_right)
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
-        if required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
-            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces")):
+        # The result of a condition tells what the records contain.
+        if isinstance(request, RecoverRequest) and request.selection.where:
+            self.require_right(RIGHT_READ)
+        if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
+            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target")):
                 database = getattr(request, field)
                 if database and not self.can_use_database(database):
                     raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in database `{database}`")
@@ -450,6 +456,9 @@ class MethodAccess:
             for name in _SUBJECT_FIELDS
             if (value := getattr(subject_message, name, None))
         }
+        if isinstance(request, RecoverRequest) and request.HasField("selection"):
+            # Only the kinds: an auditor may not read records, and a condition may have their values.
+            subject["selection"] = ",".join(field.name for field, _ in request.selection.ListFields())
         is_redirected = False
         try:
             yield

@@ -10,6 +10,7 @@ NEVER_INCLUDED = {
     "audit": "the audit log",
     "sessions": "client sessions. Clients connect again",
     "cluster": "members, lease, level and log time. The new cluster has its own",
+    "former": "the next record ids of dropped databases. If you recover one, its ids jump far ahead",
     "system": "past jobs, drills and policy runs, and decisions about snapshots of other clusters (database `system`)",
 }
 

@@ -47,6 +47,13 @@ def parse_record_count(raw: bytes) -> int:
     return int(count)
 
 
+def replace_versions(raw: bytes, version: int) -> bytes:
+    """Return a valid segment with the same version for all its records."""
+    count = parse_record_count(raw)
+    start = _HEADER.size + 2 * count
+    return b"".join((raw[:start], version.to_bytes(4) * count, raw[start + 4 * count :]))
+
+
 # From this level of the cluster on, a snapshot has the id allocation and the owners of DICTIONARY keys. Below it, all
 # replicas must compute the content id of version 0.2.0.
 FULL_STATE_LEVEL = 3

@@ -510,14 +510,17 @@ class StagedProgress:
     def show_stage(self, title: str, done: int, total: int | None = None, unit: str = "", **details: object) -> None:
         """Show the progress of the stage with this title. The bar of another stage is completed."""
         if self._bar is None or title != self.title:
-            # The last progress of a stage may not have been sent.
-            if self._bar is not None and self._total:
-                self._bar.update(self._total, self._total)
-            self.close()
+            self.complete()
             progress = self._output.show_progress(title, total=total, unit=unit)
             self._bar, self.title = self._bars.enter_context(progress), title
         self._bar.update(done, total, **details)
         self._total = total
+
+    def complete(self) -> None:
+        """End the current bar at its total, because the last progress of a stage may not have been sent."""
+        if self._bar is not None and self._total:
+            self._bar.update(self._total, self._total)
+        self.close()
 
     def close(self) -> None:
         """End the current bar."""

@@ -1,4 +1,4 @@
-"""`python -m tests.deaths`: send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup.
+"""`python -m tests.deaths`: send SIGKILL, SIGTERM or SIGSTOP at every named point of a backup or a recovery.
 
 With `--storm 1000` this happens so often at random moments, while backups are made one after another.
 
@@ -44,6 +44,7 @@ from tests.deaths.crash_points import (
 )
 from tests.deaths.harness import CrashHarness, InvariantViolated
 from tests.deaths.random_crashes import RandomCrashes
+from tests.deaths.recovery_crashes import COORDINATOR_DIES, list_recovery_cases
 from tests.scenarios.cluster import use_test_certificate
 from tests.scenarios.daemon import Daemon
 from tests.scenarios.launcher import Launcher
@@ -73,6 +74,8 @@ def all_cases() -> list[CrashCase]:
             # The lease of a named replica does not move. Retention and drills use no replica.
             if case.victim not in (MOVING, RETENTION, DRILL)
         ),
+        *(CrashCase(point, victim) for point, victim in list_recovery_cases()),
+        *(CrashCase(*case, signal.SIGTERM) for case in list_recovery_cases() if case[1] == COORDINATOR_DIES),
     ]
 
 

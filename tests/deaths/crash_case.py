@@ -11,6 +11,7 @@ from pathlib import Path
 from coordinator.state.leadership import TTL_MS
 from quiesce.errors import QuiesceError
 from quiesce.v1 import backup_pb2
+from quiesce.v1.recovery_pb2 import RecoveryState
 from tests.deaths.crash_points import BEFORE_CHOICE_POINTS
 from tests.deaths.harness import (
     JOB_ENDS_S,
@@ -23,6 +24,8 @@ from tests.deaths.harness import (
     held_at,
 )
 from tests.deaths.maintenance_crashes import MaintenanceCrashes
+from tests.deaths.recovery_crashes import VICTIMS as RECOVERY_VICTIMS
+from tests.deaths.recovery_crashes import RecoveryCrashes
 from tests.scenarios.backup import Backup
 
 COORDINATOR, REPLICA, ITSELF, TWICE = "coordinator", "replica", "replica itself", "coordinator twice"
@@ -83,6 +86,7 @@ class CrashInjector:
         # It runs only where a case needs it.
         field.cluster.coordinators[1].stop()
         self._keeping = MaintenanceCrashes(field, scratch / "drills")
+        self._recoveries = RecoveryCrashes(field, self._file)
 
     def deal(self, case: CrashCase) -> CrashResult:
         """Have one die, and see what must hold.
@@ -97,6 +101,10 @@ class CrashInjector:
             with field.cluster.client() as client:
                 client.admin.transfer_leadership(0)
         field.signal, self._named_node = case.stop_signal, self._preferred if case.named else 0
+        if case.victim in RECOVERY_VICTIMS:
+            recovery = self._recoveries.deal(case.point, case.victim)
+            state = RecoveryState.Name(recovery.state).removeprefix("RECOVERY_STATE_").lower()
+            return CrashResult(case, state, recovery.attempts, 0.0)
         before = {job.id for job in field.jobs()}
         back_s = {
             COORDINATOR: self._kill_coordinator,

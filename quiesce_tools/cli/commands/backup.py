@@ -1,15 +1,18 @@
-"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups."""
+"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups and recoveries."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import click
 
-from quiesce.client import Backups, Snapshots
-from quiesce.errors import NodesDiverged, Unavailable
+from quiesce.client import Backups, Recoveries, Snapshots
+from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.errors import InvalidRequest, NodesDiverged, Unavailable
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain, Job, JobProgress, JobState
+from quiesce.v1.recovery_pb2 import Recovery
+from quiesce_tools.cli.commands.recover import follow_recovery, format_recovery, format_recovery_state, recovery_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
     ProgressPrinter,
@@ -202,7 +205,7 @@ def follow_backup(
 @coordinator_option
 @click.pass_context
 def jobs_group(ctx: click.Context, coordinator: str) -> None:
-    """List, show, watch and cancel backups. Without a subcommand: list.
+    """List, show, watch and cancel backups and recoveries.
 
     $ quiesce jobs
     """
@@ -217,30 +220,50 @@ def jobs_group(ctx: click.Context, coordinator: str) -> None:
     metavar="COUNT",
     default=20,
     show_default=True,
-    help="Maximum number of backups.",
+    help="Maximum number of backups, and of recoveries.",
 )
 @coordinator_option
 @pass_output
 def list_jobs(output: Output, limit: int, coordinator: str) -> None:
-    """List the backups, the latest first.
+    """List the backups and recoveries, the latest first.
 
     $ quiesce jobs list --limit 5
     """
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         jobs = backups.list(limit=limit)
+    recoveries = _list_recoveries(coordinator, limit)
     rows = [
-        [
-            job.id,
-            _format_job_state(job),
-            output.format_past_time(job.started_ms),
-            job.step,
-            str(job.node_id or "-"),
-            format_job_problems(job) or "-",
-        ]
+        (job.started_ms, job.id, _format_job_state(job), job.step, str(job.node_id or "-"), format_job_problems(job))
         for job in jobs
     ]
-    columns = ("id", "state", "started", "step", "node", "error")
-    output.print_table(columns, rows, {"jobs": [job_to_json(job) for job in jobs]}, wide=["step", "node"])
+    rows += [
+        (job.started_ms, job.id, format_recovery_state(job), job.progress.step or "-", "-", job.error.message)
+        for job in recoveries
+    ]
+    output.print_table(
+        ("id", "state", "started", "step", "node", "error"),
+        [
+            (job_id, state, output.format_past_time(started_ms), step, node, error or "-")
+            for started_ms, job_id, state, step, node, error in sorted(rows, key=lambda row: row[0], reverse=True)
+        ],
+        {"jobs": list(map(job_to_json, jobs)), "recoveries": list(map(recovery_to_json, recoveries))},
+        wide=["step", "node"],
+    )
+
+
+def _connect_to_recoveries(coordinator: str) -> Recoveries:
+    return Recoveries(coordinator, **find_credentials(coordinator))
+
+
+def _list_recoveries(coordinator: str, limit: int) -> list[Recovery]:
+    # A coordinator of version 0.2.0 lacks the service, and so has no recoveries.
+    with suppress(InvalidRequest), _connect_to_recoveries(coordinator) as recoveries:
+        return recoveries.list(limit=limit)
+    return []
+
+
+def _is_recovery_id(job_id: str) -> bool:
+    return job_id.startswith(RECOVERY_ID_PREFIX)
 
 
 def _format_job_state(job: Job) -> str:
@@ -257,10 +280,15 @@ def _resolve_job_id(backups: Backups, job_id: str) -> str:
 @coordinator_option
 @pass_output
 def show_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Show a backup, or the `latest` one, with its steps.
+    """Show a job, or the `latest` backup.
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
+    if _is_recovery_id(job_id):
+        with _connect_to_recoveries(coordinator) as recoveries:
+            recovery = recoveries.get(job_id)
+        output.print_result(recovery_to_json(recovery), format_recovery(recovery))
+        return
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         job = backups.get(_resolve_job_id(backups, job_id))
     output.print_result(job_to_json(job), format_job(job))
@@ -271,10 +299,14 @@ def show_job(output: Output, job_id: str, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def watch_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Follow a backup, or the `latest` one, to its end.
+    """Follow a job, or the `latest` backup, to its end.
 
     $ quiesce jobs watch job-20261218T183000Z-3fa9c1
     """
+    if _is_recovery_id(job_id):
+        with _connect_to_recoveries(coordinator) as recoveries:
+            follow_recovery(output, recoveries.watch(job_id))
+        return
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
         follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)), detailed=True)
 
@@ -284,10 +316,16 @@ def watch_job(output: Output, job_id: str, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Cancel a backup. Its replica returns to service.
+    """Cancel a job. The replica of a backup returns to service.
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
+    if _is_recovery_id(job_id):
+        with _connect_to_recoveries(coordinator) as recoveries:
+            recovery = recoveries.cancel(job_id)
+        text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
+        output.print_result(recovery_to_json(recovery), text)
+        return
     with Backups(coordinator, **find_credentials(coordinator)) as backups:
         job = backups.cancel(job_id)
     output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")

@@ -1,0 +1,136 @@
+"""The child process of a recovery: `python -m coordinator.recovery`. It runs one attempt, or one dry run.
+
+It reads a `RecoveryTask` from standard input. Each line of its output is a `RecoveryEvent` in base64, and the last one
+has the report or the error. The coordinator stops it with SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import resource
+import sys
+import threading
+import time
+from typing import BinaryIO
+
+import msgspec
+
+from coordinator.recovery.model import RECOVERY_JOBS, RecoveryTask, SnapshotSource, error_to_message
+from quiesce.client import AsyncClient
+from quiesce.errors import JobTakenOver, QuiesceError, RecoveryCancelled, RecoveryTooLarge
+from quiesce.limits import RECOVERY_MEMORY_BYTES
+from quiesce.records import RID
+from quiesce.text import format_size
+from quiesce.v1.recovery_pb2 import (
+    RECOVERY_STATE_FAILED,
+    RECOVERY_STATE_SUCCEEDED,
+    PartChanges,
+    Recovery,
+    RecoveryEvent,
+    RecoveryProgress,
+    RecoveryReport,
+)
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.database import recover_database
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+_PROGRESS_INTERVAL_S = 0.2
+# The cluster may elect a new leader meanwhile. That must not end the attempt.
+_CALL_TIMEOUT_S = 30.0
+
+
+class _EventWriter:
+    """Writes the events of this process. Any thread may use it."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+        self._lock = threading.Lock()
+
+    def write(self, event: RecoveryEvent) -> None:
+        with self._lock:
+            self._stream.write(base64.b64encode(event.SerializeToString()) + b"\n")
+            self._stream.flush()
+
+
+class _SupervisedAttempt(RecoveryAttempt):
+    """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
+
+    def __init__(self, recovery: Recovery, task: RecoveryTask, client: AsyncClient, events: _EventWriter) -> None:
+        super().__init__(recovery.id, recovery.attempts)
+        self._document = task.document
+        self._client = client
+        self._events = events
+        self._reported_step, self._reported_s = "", 0.0
+
+    def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
+        now_s = time.monotonic()
+        if step != self._reported_step or now_s - self._reported_s >= _PROGRESS_INTERVAL_S:
+            self._reported_step, self._reported_s = step, now_s
+            progress = RecoveryProgress(step=step, done=done, total=total)
+            self._events.write(RecoveryEvent(recovery=Recovery(progress=progress)))
+
+    def report_changes(self, changes: PartChanges) -> None:
+        self._events.write(RecoveryEvent(changes=changes))
+
+    async def check_ownership(self) -> None:
+        if self._document is None:
+            raise AssertionError("a dry run must change nothing")
+        rid = RID(*self._document)
+        record = (await self._client.get(SYSTEM, [rid])).get(rid)
+        job = None if record is None else RECOVERY_JOBS.decode(record.document())
+        if job is None or not job.running or job.message.attempts != self.number:
+            raise JobTakenOver(job_id=self.job_id)
+        if job.message.cancelling:
+            raise RecoveryCancelled(job_id=self.job_id)
+        self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
+
+
+def _open_point(source: SnapshotSource, snapshot_id: str) -> RecoveryPoint:
+    repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
+    return RecoveryPoint(repository, repository.find_snapshot(snapshot_id))
+
+
+async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWriter) -> RecoveryReport:
+    request = recovery.request
+    async with AsyncClient(
+        task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
+    ) as client:
+        attempt = _SupervisedAttempt(recovery, task, client, events)
+        attempt.report_progress("open")
+        point = await asyncio.to_thread(_open_point, task.source, request.snapshot_id)
+        return await recover_database(client, point, request, attempt)
+
+
+async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
+    recovery = Recovery.FromString(task.recovery)
+    try:
+        result = Recovery(state=RECOVERY_STATE_SUCCEEDED, report=await _run_engine(task, recovery, events))
+    except MemoryError:
+        error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        result = Recovery(state=RECOVERY_STATE_FAILED, error=error_to_message(error))
+    except QuiesceError as error:
+        # Any error of a condition may quote the condition, or a value that it has met.
+        message = error_to_message(error, shows_records=bool(recovery.request.selection.where))
+        result = Recovery(state=RECOVERY_STATE_FAILED, error=message)
+    events.write(RecoveryEvent(recovery=result))
+
+
+def main() -> None:
+    """Run the task on standard input."""
+    hard_limit = resource.getrlimit(resource.RLIMIT_DATA)[1]
+    if hard_limit == resource.RLIM_INFINITY or hard_limit > RECOVERY_MEMORY_BYTES:
+        resource.setrlimit(resource.RLIMIT_DATA, (RECOVERY_MEMORY_BYTES, RECOVERY_MEMORY_BYTES))
+    # Lines of the log must not get between the events.
+    events = _EventWriter(os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    asyncio.run(_run_task(msgspec.json.decode(sys.stdin.buffer.read(), type=RecoveryTask), events))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,381 @@
+"""The recoveries of the cluster. The leading coordinator runs them, whether or not a client watches.
+
+The document of a job has the number of its current attempt. A coordinator that takes over raises the number first. This
+fences the previous coordinator, whose next write to the document fails, and its child, which reads the number before
+each change. Watchers see the end of a job only after it is recorded. See docs/decisions/0116.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import structlog
+
+from coordinator.recovery.model import RECOVERY_JOBS, RecoveryJob, error_from_message, error_to_message
+from coordinator.recovery.process import RecoveryProcesses
+from coordinator.state.documents import StoredDocument
+from coordinator.state.leadership import Leadership
+from coordinator.state.runs import ProgressFeed, RunHistory, RunRecorder
+from quiesce.client import AsyncClient
+from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.errors import (
+    JobTakenOver,
+    QuiesceError,
+    RecoveryCancelled,
+    RecoveryInterrupted,
+    RecoveryRefused,
+    RecoveryTooLarge,
+    RecoveryUnfinished,
+    RequestIdReused,
+    Scope,
+    UnknownJob,
+)
+from quiesce.limits import RECOVERIES
+from quiesce.v1.recovery_pb2 import (
+    RECOVERY_STATE_CANCELLED,
+    RECOVERY_STATE_FAILED,
+    RECOVERY_STATE_RUNNING,
+    RECOVERY_STATE_SUCCEEDED,
+    RECOVERY_STATE_UNSPECIFIED,
+    RecoverRequest,
+    Recovery,
+    RecoveryProgress,
+    RecoveryReport,
+)
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.recovery.hidden import (
+    drop_hidden_databases,
+    format_hidden_name,
+    get_target,
+    list_hidden_names,
+    settle_attempts,
+)
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import LATEST
+
+log = structlog.get_logger("recovery")
+
+MAX_ENDED_RECOVERIES = 100
+# A job that ends each coordinator or cluster that runs it must not be repeated for ever.
+MAX_ATTEMPTS = 5
+_RETRY_PAUSE_S = 1.0
+# A fenced attempt may still create its hidden database. A restored cluster may have one from its snapshot.
+_SWEEP_INTERVAL_S = 30.0
+
+
+class RecoveryJobs:
+    """Starts, shows, cancels and continues recoveries.
+
+    Args:
+        client: the cluster.
+        processes: runs the attempts.
+        leadership: whether this coordinator runs the jobs.
+        clock_ms: returns Unix milliseconds.
+        new_id: creates an id that sorts by time.
+    """
+
+    def __init__(
+        self,
+        *,
+        client: AsyncClient,
+        processes: RecoveryProcesses,
+        leadership: Leadership,
+        clock_ms: Callable[[], int],
+        new_id: Callable[[], str],
+    ) -> None:
+        self._client = client
+        self._history = RunHistory(client, RECOVERY_JOBS, max_ended=MAX_ENDED_RECOVERIES)
+        self._processes = processes
+        self._leadership = leadership
+        self._clock_ms = clock_ms
+        self._new_id = new_id
+        # Serialises the start of jobs and their takeover, so that no job gets two runners.
+        self._start_lock = asyncio.Lock()
+        self._runners: dict[str, RecoveryRunner] = {}
+        self._dry_run_count = 0
+
+    async def run_as_leader(self) -> None:
+        """Continue the jobs of earlier coordinators, and drop their hidden databases, until cancelled."""
+        try:
+            while True:
+                try:
+                    # The databases come first: a job is recorded before its database is created.
+                    hidden_names = await list_hidden_names(self._client)
+                    async with self._start_lock:
+                        running = [job for job in await self._take_over_jobs() if job.running]
+                    used_names = {format_hidden_name(job.id, job.message.attempts) for job in running}
+                    await drop_hidden_databases(self._client, hidden_names - used_names)
+                except QuiesceError:
+                    await asyncio.sleep(_RETRY_PAUSE_S)
+                else:
+                    await asyncio.sleep(_SWEEP_INTERVAL_S)
+        finally:
+            await self.abandon_jobs()
+
+    async def abandon_jobs(self) -> None:
+        """Kill the processes of all jobs without ending the jobs, so that another coordinator can continue them."""
+        tasks = [runner.task for runner in self._runners.values()]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    async def _take_over_jobs(self) -> list[RecoveryJob]:
+        """Continue each running job that has no runner here. Return all jobs. The caller holds the lock."""
+        # A job that ends during the read is no orphan.
+        own_ids = set(self._runners)
+        entries = await self._history.list_newest_first()
+        for entry in entries:
+            if entry.value.running and entry.value.id not in own_ids:
+                self._leadership.check_is_leader()
+                log.warning("continuing an interrupted recovery", job=entry.value.id)
+                await self._history.compare_and_set(
+                    entry, entry.value.with_fields(attempts=entry.value.message.attempts + 1)
+                )
+                self._start_runner(entry)
+        await self._history.prune(entries)
+        return [entry.value for entry in entries]
+
+    async def start(self, request: RecoverRequest, user: str) -> str:
+        """Start a job and return its id. If the same request has started a job before, return the id of that one.
+
+        Raises:
+            NotLeading: another coordinator runs the jobs.
+            RecoveryRefused: too many recoveries run, or one of them writes the same database.
+            RequestIdReused: a different request has the same id.
+            QuiesceError: the errors of `RecoveryProcesses.choose_snapshot`.
+        """
+        resolved = await self._resolve(request)
+        async with self._start_lock:
+            await self._history.ensure_class()
+            jobs = await self._take_over_jobs()
+            if (earlier := _find_by_request_id(jobs, request, user)) is not None:
+                return earlier.id
+            running = [job for job in jobs if job.running]
+            for job in running:
+                if get_target(job.message.request) == get_target(request):
+                    raise RecoveryRefused(detail=f"{job.id} writes database `{get_target(request)}`")
+            if len(running) >= RECOVERIES:
+                raise RecoveryRefused(detail=f"{len(running)} recoveries are running, which is the limit")
+            recovery = self._build_recovery(resolved, user, id=RECOVERY_ID_PREFIX + self._new_id())
+            entry = await self._leadership.create_fenced_document(self._history, RecoveryJob(recovery))
+            hit_failpoint("recovery.recorded")
+            self._start_runner(entry)
+        return recovery.id
+
+    @contextlib.asynccontextmanager
+    async def admit_dry_run(self, request: RecoverRequest, user: str) -> AsyncIterator[Recovery]:
+        """Provide the first state of a dry run, and count it while the block runs. Raises what `start` raises."""
+        resolved = await self._resolve(request)
+        if self._dry_run_count >= RECOVERIES:
+            raise RecoveryRefused(detail=f"{self._dry_run_count} dry runs are running, which is the limit")
+        self._dry_run_count += 1
+        try:
+            yield self._build_recovery(resolved, user)
+        finally:
+            self._dry_run_count -= 1
+
+    async def _resolve(self, request: RecoverRequest) -> RecoverRequest:
+        """Return a copy of a request with the id of its snapshot."""
+        self._leadership.check_is_leader()
+        resolved = RecoverRequest()
+        resolved.CopyFrom(request)
+        await self._processes.choose_snapshot(resolved, Lineage.from_member_list(await self._client.admin.members()))
+        return resolved
+
+    def _build_recovery(self, request: RecoverRequest, user: str, **fields: Any) -> Recovery:
+        return Recovery(
+            state=RECOVERY_STATE_RUNNING, request=request, user=user, started_ms=self._clock_ms(), attempts=1, **fields
+        )
+
+    def _start_runner(self, entry: StoredDocument[RecoveryJob]) -> None:
+        runner = RecoveryRunner(entry, self._history, self._client, self._processes, self._clock_ms)
+        self._runners[runner.job.id] = runner
+        runner.task.add_done_callback(lambda _: self._runners.pop(runner.job.id))
+
+    async def follow(self, job_id: str, *, cancel: bool = False) -> AsyncIterator[RecoveryJob]:
+        """Yield the states of a job up to its end. With `cancel`, end it as soon as possible.
+
+        Raises:
+            UnknownJob: no job has this id.
+            NotLeading, JobTakenOver: another coordinator runs the job.
+        """
+        if job_id not in self._runners and (await self.find(job_id)).running:
+            async with self._start_lock:
+                await self._take_over_jobs()
+        if (runner := self._runners.get(job_id)) is not None:
+            if cancel:
+                runner.cancel()
+            async for job in runner.feed.subscribe():
+                yield job
+            if not runner.job.running:
+                return
+        job = await self.find(job_id)
+        if job.running:
+            # A caller would take the end of the stream for the end of the job.
+            self._leadership.check_is_leader()
+            raise JobTakenOver(job_id=job_id)
+        yield job
+
+    async def find(self, job_id: str) -> RecoveryJob:
+        """Return the current state of a job. Raises UnknownJob."""
+        job = next((job for job in await self.list() if job.id == job_id), None)
+        if job is None:
+            raise UnknownJob(job_id=job_id)
+        return job
+
+    async def list(self) -> list[RecoveryJob]:
+        """Return the jobs, newest first. Only those that run here have their progress."""
+        jobs = [entry.value for entry in await self._history.list_newest_first()]
+        return [self._runners[job.id].job if job.running and job.id in self._runners else job for job in jobs]
+
+
+def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: str) -> RecoveryJob | None:
+    job = next(
+        (job for job in jobs if request.request_id and job.message.request.request_id == request.request_id), None
+    )
+    if job is not None:
+        earlier = RecoverRequest()
+        earlier.CopyFrom(job.message.request)
+        # `latest` may mean another snapshot by now.
+        earlier.snapshot_id = request.snapshot_id if request.snapshot_id in ("", LATEST) else earlier.snapshot_id
+        if (earlier, job.message.user) != (request, user):
+            raise RequestIdReused(request_id=request.request_id, job_id=job.id)
+    return job
+
+
+class RecoveryRunner:
+    """Runs one job from its current attempt to its end. `job` is the state that watchers may see."""
+
+    def __init__(
+        self,
+        entry: StoredDocument[RecoveryJob],
+        history: RunHistory[RecoveryJob],
+        client: AsyncClient,
+        processes: RecoveryProcesses,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self.job = entry.value
+        self.feed: ProgressFeed[RecoveryJob] = ProgressFeed()
+        self._document = entry.rid
+        self._recorder = RunRecorder(history, entry, build_conflict_error=lambda job, _: JobTakenOver(job_id=job.id))
+        self._client = client
+        self._processes = processes
+        self._clock_ms = clock_ms
+        self._is_whole = not self.job.message.request.HasField("selection")
+        self._is_ending = False
+        self._stop = asyncio.Event()
+        # An earlier attempt may have written without a trace in the document.
+        self._update(writing=self.job.message.attempts > 1)
+        self.task = asyncio.create_task(self._run())
+        self.task.add_done_callback(lambda _: self.feed.close())
+
+    def cancel(self) -> None:
+        """Kill the process. The job still succeeds if the process has done its work."""
+        if not self._is_ending:
+            self._update(cancelling=True)
+            self._recorder.record_state(self.job)
+            self._stop.set()
+
+    def _update(self, **fields: Any) -> None:
+        self.job = self.job.with_fields(**fields)
+        self.feed.publish(self.job)
+
+    async def _run(self) -> None:
+        self._recorder.start()
+        try:
+            result = await self._run_attempts()
+            hit_failpoint("recovery.settled")
+            self._is_ending = True
+            ended = self.job.with_fields(
+                state=result.state,
+                report=result.report if result.HasField("report") else None,
+                error=result.error if result.HasField("error") else None,
+                ended_ms=self._clock_ms(),
+                progress=None,
+            )
+            self._recorder.record_state(ended)
+            await self._recorder.wait_latest_state_written()
+            log.info("a recovery has ended", job=ended.id, user=ended.message.user, result=result.error.reason or "OK")
+            self.job = ended
+            self.feed.publish(ended)
+        except JobTakenOver:
+            log.warning("another coordinator has taken over a recovery", job=self.job.id)
+        finally:
+            self._recorder.stop()
+
+    async def _run_attempts(self) -> Recovery:
+        """Return the final state, with the report or the error."""
+        result = _build_failure(RecoveryInterrupted(detail=f"its coordinator has ended {MAX_ATTEMPTS} times"))
+        while (report := await self._settle(self.job.message.attempts - 1)) is None:
+            if self.job.message.cancelling or self.job.message.attempts > MAX_ATTEMPTS:
+                return self._describe_failure(result)
+            result = await self._run_attempt()
+            if result.state == RECOVERY_STATE_SUCCEEDED:
+                return result
+            # A whole database starts again if the cluster was away, because its hidden database is unknown then.
+            if not self._is_whole or error_from_message(result.error).scope is not Scope.CLUSTER:
+                if (report := await self._settle(self.job.message.attempts)) is None:
+                    return self._describe_failure(result)
+                break
+            self._update(attempts=self.job.message.attempts + 1)
+            self._recorder.record_state(self.job)
+            await self._recorder.wait_latest_state_written()
+        return Recovery(state=RECOVERY_STATE_SUCCEEDED, report=report)
+
+    async def _run_attempt(self) -> Recovery:
+        result = Recovery()
+        try:
+            events = self._processes.run(self.job.message, self._document, self._stop)
+            async with contextlib.aclosing(events):
+                async for event in events:
+                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                        result = event.recovery
+                    elif event.recovery.writing:
+                        self._update(writing=True)
+                    else:
+                        self._update(progress=event.recovery.progress)
+        except QuiesceError as error:
+            if result.state == RECOVERY_STATE_UNSPECIFIED:
+                return _build_failure(error)
+        return result
+
+    async def _settle(self, last_number: int) -> RecoveryReport | None:
+        """Fence the attempts at a whole database up to a number. Return the report if one of them has succeeded."""
+        if not self._is_whole or not last_number:
+            return None
+        self._update(progress=RecoveryProgress(step="clean"))
+        while True:
+            try:
+                return await settle_attempts(self._client, self.job.message.request, self.job.id, last_number)
+            except QuiesceError as error:
+                # Only the cluster knows whether the job has succeeded. So the job runs until the cluster answers.
+                log.warning("the outcome of a recovery is not known yet", job=self.job.id, error=error.message())
+                await asyncio.sleep(_RETRY_PAUSE_S)
+
+    def _describe_failure(self, result: Recovery) -> Recovery:
+        """Return the end of a job that has failed or is cancelled. Its error says whether anything was changed."""
+        recovery, error = self.job.message, error_from_message(result.error)
+        detail = error.fields["detail"] if isinstance(error, RecoveryInterrupted) else error.message().rstrip(".")
+        if recovery.writing and not self._is_whole:
+            # Only an engine that ran from the start, and has ended by itself, knows what is written.
+            is_killed = isinstance(error, RecoveryInterrupted | RecoveryTooLarge)
+            if is_killed or error.scope is Scope.CLUSTER or recovery.cancelling or recovery.attempts > 1:
+                error = RecoveryUnfinished(
+                    job_id=recovery.id, detail="it was cancelled" if recovery.cancelling else detail
+                )
+        elif recovery.cancelling:
+            error = RecoveryCancelled(job_id=recovery.id)
+        elif error.scope is Scope.CLUSTER:
+            error = RecoveryInterrupted(detail=f"the cluster did not answer ({error.reason()})")
+        return Recovery(
+            state=RECOVERY_STATE_CANCELLED if recovery.cancelling else RECOVERY_STATE_FAILED,
+            error=error_to_message(error, shows_records=result.error.shows_records),
+        )
+
+
+def _build_failure(error: QuiesceError) -> Recovery:
+    return Recovery(state=RECOVERY_STATE_FAILED, error=error_to_message(error))

@@ -1,0 +1,155 @@
+"""Runs one attempt of a recovery, or one dry run, in a child process that is bounded in memory and time."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import signal
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from coordinator.recovery.model import RecoveryTask, SnapshotSource
+from coordinator.repositories.access import Repositories
+from coordinator.transfer.process import Spool
+from quiesce.errors import DatabaseNotInSnapshot, RecoveryInterrupted, RecoveryTooLarge
+from quiesce.limits import RECOVERIES, RECOVERY_S
+from quiesce.records import RID
+from quiesce.text import format_duration
+from quiesce.v1.recovery_pb2 import RECOVERY_STATE_UNSPECIFIED, RecoverRequest, Recovery, RecoveryEvent
+from quiesce_core.base.failpoints import get_failpoint_environment
+from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+from quiesce_core.repository.protection import Protection
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import LATEST
+
+log = structlog.get_logger("recovery")
+
+# For jobs and dry runs, and for the files that they read.
+_MAX_DIRECTORIES = 4 * RECOVERIES
+
+
+class RecoveryProcesses:
+    """Finds the snapshots of recoveries, and starts their processes.
+
+    Args:
+        cluster: the addresses of the nodes.
+        repositories: the repositories.
+        locate: returns the address of the repository that a request names.
+        directory: gets a directory for each process.
+        max_bytes: the maximum size of all files in it.
+        stall_s: the maximum time without progress.
+    """
+
+    def __init__(
+        self,
+        *,
+        cluster: Sequence[str],
+        repositories: Repositories,
+        locate: Callable[[str], str],
+        directory: Path,
+        max_bytes: int,
+        stall_s: float,
+    ) -> None:
+        self._cluster = list(cluster)
+        self._repositories = repositories
+        self._locate = locate
+        self._spool = Spool(directory, max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
+        self._stall_s = stall_s
+
+    async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage) -> None:
+        """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
+
+        Raises:
+            UnknownRepository, UnknownSnapshot, SeveralClusters, DatabaseNotInSnapshot: there is nothing to recover.
+        """
+        location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
+        if snapshot_id == LATEST and not request.cluster_id:
+            manifest = await self._repositories.find_latest_in_history(location, lineage)
+        else:
+            manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
+        if request.database not in {database.name for database in manifest.databases}:
+            raise DatabaseNotInSnapshot(database=request.database, snapshot_id=manifest.snapshot_id)
+        request.snapshot_id = manifest.snapshot_id
+
+    async def run(
+        self, recovery: Recovery, document: RID | None, stop: asyncio.Event
+    ) -> AsyncGenerator[RecoveryEvent, None]:
+        """Run a process, and yield its events. The last one has a final state. The process is dead afterwards.
+
+        Args:
+            recovery: the state of the job or the dry run.
+            document: the record of the job. None: a dry run.
+            stop: kills the process. The events that it has written until then still arrive.
+
+        Raises:
+            RecoveryInterrupted: the process has ended without a result, or has made no progress.
+            RecoveryTooLarge: it has run for too long.
+            QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
+        """
+        async with self._hold_source(recovery) as source:
+            with self._spool.allocate_directory() as directory:
+                task = RecoveryTask(self._cluster, source, recovery.SerializeToString(), document)
+                child = await _start_child(task, directory.path)
+                stopper = asyncio.create_task(_kill_when_set(child, stop))
+                try:
+                    async for event in self._read_events(child):
+                        yield event
+                finally:
+                    stopper.cancel()
+                    with contextlib.suppress(TimeoutError):
+                        await child.kill()
+
+    @contextlib.asynccontextmanager
+    async def _hold_source(self, recovery: Recovery) -> AsyncIterator[SnapshotSource]:
+        """Keep the snapshot from being deleted while the block runs."""
+        request = recovery.request
+        location = self._locate(request.repository)
+        protection = Protection.from_message(await self._repositories.read_protection(location))
+        reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
+        async with self._repositories.pin_temporarily(location, request.snapshot_id, reason):
+            yield SnapshotSource(self._repositories.known_repositories.add_profile(location), protection)
+
+    async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
+        lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S
+        while time.monotonic() < deadline_s:
+            try:
+                async with asyncio.timeout(self._stall_s):
+                    line = await anext(lines, b"")
+                    # A killed process may leave half a line.
+                    if not line.endswith(b"\n"):
+                        ending = describe_exit_code(await child.wait())
+                        log.warning("the process of a recovery has ended", how=ending, log=child.read_last_log_line())
+                        raise RecoveryInterrupted(detail=f"its process {ending}")
+            except TimeoutError:
+                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(self._stall_s)}") from None
+            event = RecoveryEvent.FromString(base64.b64decode(line))
+            yield event
+            if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                return
+        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+
+
+async def _start_child(task: RecoveryTask, directory: Path) -> ChildCommand:
+    try:
+        return await ChildCommand.start(
+            [],
+            module=__package__,
+            directory=directory,
+            log_path=directory / "log",
+            capture_stdout=True,
+            # Other users can read the arguments of a process, and the task may have a passphrase.
+            stdin=msgspec.json.encode(task),
+            variables={"GRPC_ENABLE_FORK_SUPPORT": "0", **get_failpoint_environment()},
+        )
+    except OSError as error:
+        raise RecoveryInterrupted(detail=f"no process could be started: {error}") from error
+
+
+async def _kill_when_set(child: ChildCommand, stop: asyncio.Event) -> None:
+    await stop.wait()
+    child.send_signal(signal.SIGKILL)

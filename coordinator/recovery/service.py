@@ -1,0 +1,158 @@
+"""The gRPC service `quiesce.v1.Recoveries`. The guard has checked the rights for a request: see `Caller`."""
+
+# gRPC determines the names and arguments of the handlers.
+# ruff: noqa: N802, ARG002
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+
+from coordinator.recovery.jobs import RecoveryJobs
+from coordinator.recovery.model import RecoveryJob, error_from_message, hide_record_values
+from coordinator.recovery.process import RecoveryProcesses
+from quiesce.errors import InvalidRequest, UnknownJob
+from quiesce.limits import REQUEST_ID_CHARACTERS
+from quiesce.text import clock_ms
+from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_READ
+from quiesce.v1.recovery_pb2 import (
+    ON_CONFLICT_UNSPECIFIED,
+    RECOVERY_STATE_UNSPECIFIED,
+    ListRecoveriesRequest,
+    ListRecoveriesResponse,
+    OnConflict,
+    RecoverRequest,
+    Recovery,
+    RecoveryEvent,
+    RecoveryRequest,
+)
+from quiesce_core.recovery.hidden import get_target
+from quiesce_core.schema.changes import check_database_name
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import CALLER
+from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context
+
+RECOVERIES_SERVICE = recovery_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
+
+
+class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
+    """Implements `Recoveries` of recovery.proto."""
+
+    def __init__(self, jobs: RecoveryJobs, processes: RecoveryProcesses) -> None:
+        self._jobs = jobs
+        self._processes = processes
+
+    async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
+        """Start a recovery and follow it to its end, or make a dry run."""
+        _validate_request(request)
+        caller = CALLER.get()
+        user = "" if caller is None else caller.name
+        events = (
+            self._run_dry(request, user) if request.dry_run else self._follow(await self._jobs.start(request, user))
+        )
+        async with contextlib.aclosing(events):
+            async for event in events:
+                yield event
+
+    async def Watch(self, request: RecoveryRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
+        """Follow a recovery from its current state to its end."""
+        await self._find_visible(request.job_id)
+        async for event in self._follow(request.job_id):
+            yield event
+
+    async def Cancel(self, request: RecoveryRequest, context: Context) -> Recovery:
+        """Cancel a recovery, and answer when it has ended."""
+        job = await self._find_visible(request.job_id)
+        async for state in self._jobs.follow(job.id, cancel=True):
+            job = state
+        return _redact(job)
+
+    async def Get(self, request: RecoveryRequest, context: Context) -> Recovery:
+        """Return a recovery."""
+        return _redact(await self._find_visible(request.job_id))
+
+    async def List(self, request: ListRecoveriesRequest, context: Context) -> ListRecoveriesResponse:
+        """List the recoveries of the caller's databases, newest first."""
+        jobs = list(filter(_is_visible, await self._jobs.list()))[: request.limit or None]
+        recoveries, token = paginate(request, map(_redact, jobs), lambda recovery: recovery.id)
+        return ListRecoveriesResponse(recoveries=recoveries, next_page_token=token)
+
+    async def _find_visible(self, job_id: str) -> RecoveryJob:
+        job = await self._jobs.find(job_id)
+        if not _is_visible(job):
+            raise UnknownJob(job_id=job_id)
+        return job
+
+    async def _follow(self, job_id: str) -> AsyncGenerator[RecoveryEvent, None]:
+        """Yield the states of a job until it has ended. Then raise its error, if it has one."""
+        recovery = Recovery()
+        async for job in self._jobs.follow(job_id):
+            recovery = _redact(job)
+            yield RecoveryEvent(recovery=recovery)
+        if recovery.HasField("error"):
+            raise error_from_message(recovery.error)
+
+    async def _run_dry(self, request: RecoverRequest, user: str) -> AsyncGenerator[RecoveryEvent, None]:
+        """Yield the events of a dry run. Its process waits while the caller does not read."""
+        async with self._jobs.admit_dry_run(request, user) as first_state:
+            events = self._processes.run(first_state, None, asyncio.Event())
+            async with contextlib.aclosing(events):
+                async for event in events:
+                    if event.HasField("changes"):
+                        if _may_read():
+                            yield event
+                        continue
+                    state = Recovery()
+                    state.CopyFrom(first_state)
+                    state.MergeFrom(event.recovery)
+                    if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
+                        state.ended_ms = clock_ms()
+                    recovery = _redact(RecoveryJob(state))
+                    yield RecoveryEvent(recovery=recovery)
+                    if recovery.HasField("error"):
+                        raise error_from_message(recovery.error)
+
+
+def _validate_request(request: RecoverRequest) -> None:
+    """Check the form of a request. The engines check it against the snapshot and the cluster."""
+    if not request.database:
+        raise InvalidRequest(detail="the database name is missing")
+    check_database_name(get_target(request))
+    if SYSTEM in (request.database, request.target):
+        raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
+    if len(request.request_id) > REQUEST_ID_CHARACTERS:
+        raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
+    if request.on_conflict not in OnConflict.values():
+        raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
+    if request.HasField("selection") and request.replace:
+        raise InvalidRequest(detail="`replace` is for a whole database. For a part, use `on_conflict`")
+    if not request.HasField("selection") and request.on_conflict != ON_CONFLICT_UNSPECIFIED:
+        raise InvalidRequest(detail="`on_conflict` is for a part of a database. For a whole one, use `replace`")
+    # A newer client may mean something else, such as another time, by a field that this version does not know.
+    size = request.ByteSize()
+    request.DiscardUnknownFields()
+    if request.ByteSize() != size:
+        raise InvalidRequest(detail="the request has an unknown field: the client is newer than this coordinator")
+
+
+def _may_read() -> bool:
+    caller = CALLER.get()
+    return caller is None or RIGHT_READ in caller.rights
+
+
+def _is_visible(job: RecoveryJob) -> bool:
+    caller, request = CALLER.get(), job.message.request
+    return caller is None or all(map(caller.can_use_database, (request.database, get_target(request))))
+
+
+def _redact(job: RecoveryJob) -> Recovery:
+    """Return a job as the caller may see it, with the text of its error."""
+    recovery = job.with_fields().message
+    if not _may_read():
+        hide_record_values(recovery)
+    if recovery.HasField("error"):
+        recovery.error.message = error_from_message(recovery.error).message()
+    return recovery

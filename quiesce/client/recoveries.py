@@ -1,0 +1,130 @@
+"""The client for recoveries: a database of a snapshot, or a part of one, is written into the running cluster."""
+
+from __future__ import annotations
+
+import builtins
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+
+from quiesce.client.calls import Idempotency
+from quiesce.client.coordinator import AsyncCoordinatorClient
+from quiesce.records import RID, arguments
+from quiesce.v1 import recovery_pb2_grpc
+from quiesce.v1.recovery_pb2 import (
+    ON_CONFLICT_UNSPECIFIED,
+    RECOVERY_STATE_RUNNING,
+    ListRecoveriesRequest,
+    OnConflict,
+    RecoverRequest,
+    Recovery,
+    RecoveryEvent,
+    RecoveryRequest,
+    RecoverySelection,
+)
+
+# The id of each recovery begins with this, and that of no other job does.
+RECOVERY_ID_PREFIX = "recovery-"
+
+
+class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncStub"]):
+    """A client for the recoveries of a coordinator. It needs neither the credentials of a bucket nor its key."""
+
+    _make_stub = recovery_pb2_grpc.RecoveriesStub
+
+    def run(
+        self,
+        snapshot_id: str,
+        database: str,
+        *,
+        repository: str = "",
+        cluster_id: str = "",
+        target: str = "",
+        replace: bool = False,
+        classes: Sequence[str] | None = None,
+        records: Iterable[RID] | None = None,
+        where: str | None = None,
+        with_links: int = 0,
+        on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        dry_run: bool = False,
+    ) -> AsyncIterator[RecoveryEvent]:
+        """Start a recovery, and yield its events, also after a takeover. The last event has the report.
+
+        Closing the iterator ends a dry run. Any other recovery continues: use `cancel`.
+
+        Args:
+            snapshot_id: the snapshot, or `latest`.
+            database: the name of the database in the snapshot.
+            repository: the repository of the snapshot; empty: the coordinator's default.
+            cluster_id: the name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
+            target: the name of the database in the cluster; empty: the same name.
+            replace: if a whole database finds its name taken, the database that has it gets another name.
+            classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
+                database is recovered.
+            records: recover only these records.
+            where: recover only the records that meet this SQL condition in the snapshot. It needs the right `read`.
+            with_links: also recover missing records that the selected ones link to, up to this depth.
+            on_conflict: what to do with records of a part that exist and differ (default: fail).
+            dry_run: change nothing. Callers with the right `read` get each change of a part as an event.
+
+        Raises:
+            UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
+            DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
+            RecoveryUnfinished: a part has ended early, and some of its records may be written.
+        """
+        request = arguments.build_message(
+            RecoverRequest,
+            snapshot_id=snapshot_id,
+            database=database,
+            repository=repository,
+            cluster_id=cluster_id,
+            target=target,
+            replace=replace,
+            on_conflict=on_conflict,
+            dry_run=dry_run,
+            # If this request is repeated after a lost answer, it follows the job that the first request started.
+            request_id=uuid.uuid4().hex,
+        )
+        # An empty list selects nothing. It must not mean the whole database.
+        if classes is not None or records is not None or where is not None or with_links:
+            ids = [
+                arguments.check_record_id(f"records[{index}]", rid).to_proto()
+                for index, rid in enumerate(arguments.check_list("records", records or (), "RIDs"))
+            ]
+            request.selection.CopyFrom(
+                arguments.build_message(
+                    RecoverySelection, classes=classes or (), records=ids, where=where or "", with_links=with_links
+                )
+            )
+        idempotency = Idempotency.READ_ONLY if dry_run else Idempotency.IDEMPOTENT
+        events = self._stream_with_failover(lambda stub: stub.Run, request, "the recovery", idempotency=idempotency)
+        return self._follow_job(events, _get_running_job_id, self._open_watch_stream)
+
+    def watch(self, job_id: str) -> AsyncIterator[RecoveryEvent]:
+        """Yield the events of a recovery until it ends. Raises the errors of `run`, and UnknownJob."""
+        return self._follow_job(self._open_watch_stream(job_id), _get_running_job_id, self._open_watch_stream)
+
+    def _open_watch_stream(self, job_id: str) -> AsyncGenerator[RecoveryEvent, None]:
+        request = arguments.build_message(RecoveryRequest, job_id=job_id)
+        return self._stream_with_failover(lambda stub: stub.Watch, request, "watching the recovery")
+
+    async def cancel(self, job_id: str) -> Recovery:
+        """Cancel a recovery, and return it after its end. It may have succeeded before. Raises UnknownJob."""
+        request = arguments.build_message(RecoveryRequest, job_id=job_id)
+        return await self._call_with_failover(
+            lambda stub: stub.Cancel, request, "cancelling the recovery", idempotency=Idempotency.IDEMPOTENT
+        )
+
+    async def get(self, job_id: str) -> Recovery:
+        """Return one recovery. Raises UnknownJob."""
+        request = arguments.build_message(RecoveryRequest, job_id=job_id)
+        return await self._call_with_failover(lambda stub: stub.Get, request, "showing the recovery")
+
+    async def list(self, *, limit: int = 0) -> builtins.list[Recovery]:
+        """Return the recoveries of the caller's databases, the newest first."""
+        request = arguments.build_message(ListRecoveriesRequest, limit=limit)
+        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the recoveries")
+        return [recovery for page in pages for recovery in page.recoveries]
+
+
+def _get_running_job_id(event: RecoveryEvent) -> str:
+    return event.recovery.id if event.recovery.state == RECOVERY_STATE_RUNNING else ""

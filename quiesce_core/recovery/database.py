@@ -1,0 +1,242 @@
+"""Recovers a whole database. It appears at once and complete, or not at all.
+
+The records go into a hidden database, as in an import. One command then compares its counts and checksums with those
+of the snapshot, moves its next ids past the used ones, and gives it its name: see nodes/state/recovery.py.
+
+The engine removes nothing after a failure, because it may be killed anyway. Its job does that: see `hidden.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterator
+
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    BatchTooLarge,
+    DatabaseExists,
+    DatabaseImporting,
+    DatabaseIncomplete,
+    LevelTooLow,
+    RecoveryTargetExists,
+    UnknownDatabase,
+)
+from quiesce.v1.database_pb2 import (
+    Database,
+    DatabaseState,
+    IndexDefinition,
+    PreserveSection,
+    PublishRecoveredRequest,
+    RecordCluster,
+    SchemaChange,
+    SetKeyOwnersRequest,
+    UsedIds,
+)
+from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
+from quiesce_core._native import segment_checksum
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.orientdb.importer import (
+    BATCH_RECORDS,
+    BATCHES_IN_FLIGHT,
+    WRITE_TIMEOUT_S,
+    build_bulk_load_operations,
+    split_into_batches,
+)
+from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.hidden import (
+    build_report,
+    count_records,
+    format_hidden_name,
+    format_replaced_name,
+    get_target,
+)
+from quiesce_core.repository.recovery_point import STORED_HEADER, RecoveryPoint
+from quiesce_core.schema.changes import check_database_name
+from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, replace_versions
+
+# After `replace`, all records get one random version from this range: see docs/decisions/0115.
+_NEW_VERSIONS = range(1 << 28, 1 << 29)
+
+
+async def recover_database(
+    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+) -> RecoveryReport:
+    """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
+
+    Raises:
+        LevelTooLow, InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the cluster cannot take it.
+        UnknownDatabase, DatabaseIncomplete: the snapshot lacks the database, or has only a part of it.
+        DamagedObject, RecoveredDatabaseDiffers, and the errors of writes: the database stays hidden.
+        OutcomeUnknown: the database may be published.
+    """
+    target = get_target(request)
+    check_database_name(target)
+    members = await client.admin.members()
+    if members.level.level < FULL_STATE_LEVEL:
+        raise LevelTooLow(level=members.level.level, needed=FULL_STATE_LEVEL)
+    existing = await _find_database(client, target)
+    if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
+        raise DatabaseImporting(database=target)
+    if existing is not None and not request.replace:
+        raise RecoveryTargetExists(database=target)
+    copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
+    if not request.dry_run:
+        await copy.fill_hidden_database()
+        await copy.publish(is_own_history=Lineage.from_member_list(members).includes(point.manifest))
+        existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
+    report = build_report(target, copy.record_count, existing)
+    unbuilt_indexes = point.manifest.source.unbuilt_indexes if point.manifest.source else []
+    report.whole.missing_indexes.extend(index.name for index in unbuilt_indexes if index.database == request.database)
+    return report
+
+
+async def _find_database(client: AsyncClient, name: str) -> Database | None:
+    try:
+        return await client.database(name)
+    except UnknownDatabase:
+        return None
+
+
+class _DatabaseCopy:
+    """Copies one database from a recovery point into the cluster."""
+
+    def __init__(
+        self, client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    ) -> None:
+        self._client = client
+        self._point = point
+        self._request = request
+        self._attempt = attempt
+        self._source = point.open_database(request.database)
+        self._definition = self._source.definition
+        if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
+            raise DatabaseIncomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
+        self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
+        # The record clusters of an unfinished merge were never visible.
+        self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
+        self._dictionaries = [index for index in self._definition.indexes if _is_dictionary(index)]
+        self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
+        # What the segments that were read so far contain, by record cluster.
+        self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
+        self._written_count = 0
+        self.record_count = count_records(self._definition)
+
+    async def fill_hidden_database(self) -> None:
+        """Create the hidden database with the schema, the records and the owners of keys."""
+        self._attempt.report_progress("schema")
+        await self._client.create_database(self._hidden_name, importing=True, request_id=self._attempt.job_id)
+        # A takeover that this check misses will find the database, and drop it.
+        await self._attempt.check_ownership()
+        hit_failpoint("recovery.hidden")
+        for changes in filter(None, self._build_schema_changes()):
+            await self._client.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
+        await self._load_records()
+        for index in self._dictionaries:
+            await self._set_key_owners(index)
+        hit_failpoint("recovery.loaded")
+
+    async def publish(self, *, is_own_history: bool) -> None:
+        """Let the nodes check the hidden database, and give it its name."""
+        definition, target = self._definition, get_target(self._request)
+        source = UsedIds(
+            name=definition.name,
+            database_id=definition.id if is_own_history else 0,
+            next_cluster=definition.allocation.next_cluster,
+            next_positions={
+                **definition.allocation.dropped_clusters,
+                **{cluster.id: cluster.next_position for cluster in definition.clusters},
+            },
+        )
+        request = PublishRecoveredRequest(database=self._hidden_name, new_name=target, source=source)
+        if self._request.replace:
+            request.replaced_name = format_replaced_name(target, self._attempt.job_id)
+        for cluster in self._clusters:
+            request.tallies.add(
+                cluster=cluster.id, records=cluster.records, checksum=self._tallies[cluster.id].checksum
+            )
+        self._attempt.report_progress("publish")
+        await self._attempt.check_ownership()
+        hit_failpoint("recovery.publishing")
+        try:
+            await self._client.admin.publish_recovered(request)
+        except DatabaseExists as error:
+            raise RecoveryTargetExists(**error.fields) from None
+        hit_failpoint("recovery.published")
+
+    def _build_schema_changes(self) -> list[list[SchemaChange]]:
+        """Return the changes that create the definition, in several requests, because each has a limit."""
+        definition = self._definition
+        return [
+            [
+                SchemaChange(create_cluster=RecordCluster(id=cluster.id, name=cluster.name))
+                for cluster in self._clusters
+            ],
+            [SchemaChange(create_class=class_definition) for class_definition in definition.classes],
+            [SchemaChange(create_index=index) for index in sorted(definition.indexes, key=lambda index: index.id)],
+            [
+                SchemaChange(preserve=PreserveSection(section=section, json=text))
+                for section, text in sorted(definition.preserved.items())
+            ],
+        ]
+
+    async def _load_records(self) -> None:
+        # The last record that is written gets a DICTIONARY key. The owner pages expect the one with the highest id.
+        free_slots = asyncio.Semaphore(1 if self._dictionaries else BATCHES_IN_FLIGHT)
+        batches = split_into_batches(self._read_records())
+        self._attempt.report_progress("load", 0, self.record_count)
+        try:
+            async with asyncio.TaskGroup() as writes:
+                while batch := await asyncio.to_thread(next, batches, None):
+                    await free_slots.acquire()
+                    writes.create_task(self._write_batch(batch)).add_done_callback(lambda _: free_slots.release())
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def _read_records(self) -> Iterator[ExportedRecord]:
+        """Yield the records in the order of their ids, and add up their checksums."""
+        rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in self._tallies]
+        for segment in self._point.read_segments(rows):
+            cluster, stored = segment.row.cluster, self._point.decode_records(segment)
+            raw = segment.raw if self._new_version is None else replace_versions(segment.raw, self._new_version)
+            records, checksum = self._tallies[cluster]
+            checksum = add_to_checksum(checksum, int.from_bytes(segment_checksum(segment.row.page, raw)))
+            self._tallies[cluster] = RecordTally(records + len(stored), checksum)
+            for key, value in stored:
+                version, kind = STORED_HEADER.unpack_from(value)
+                body = value[STORED_HEADER.size :]
+                yield ExportedRecord(cluster, int.from_bytes(key), self._new_version or version, kind, body, 0)
+
+    async def _write_batch(self, batch: list[ExportedRecord]) -> None:
+        operations = build_bulk_load_operations(batch, [record[:2] for record in batch])
+        try:
+            await self._client.write(self._hidden_name, operations, timeout_s=WRITE_TIMEOUT_S)
+        except BatchTooLarge:
+            # Small records may have very many index keys.
+            if len(batch) == 1:
+                raise
+            await self._write_batch(batch[: len(batch) // 2])
+            await self._write_batch(batch[len(batch) // 2 :])
+            return
+        self._written_count += len(batch)
+        self._attempt.report_progress("load", self._written_count, self.record_count)
+        hit_failpoint("recovery.loading")
+
+    async def _set_key_owners(self, index: IndexDefinition) -> None:
+        pages = self._source.read_key_owners(index.id)
+        while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            for start in range(0, len(page), BATCH_RECORDS):
+                request = SetKeyOwnersRequest(database=self._hidden_name, index_name=index.name)
+                for key, rid in page[start : start + BATCH_RECORDS]:
+                    owner = request.owners.add(key=key)
+                    if rid is not None:
+                        owner.cluster, owner.position = rid
+                await self._client.admin.set_key_owners(request)
+                self._attempt.report_progress("keys")
+
+
+def _is_dictionary(index: IndexDefinition) -> bool:
+    return index.maintained and index.type.upper().startswith("DICTIONARY")

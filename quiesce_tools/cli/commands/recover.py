@@ -1,0 +1,181 @@
+"""quiesce recover, which brings data of a snapshot into the running cluster, and how recoveries are shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from shlex import quote
+from typing import Any
+
+import click
+
+from quiesce.client import Recoveries
+from quiesce.errors import Unavailable
+from quiesce.text import format_amount, format_time
+from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, Recovery, RecoveryEvent, RecoveryReport
+from quiesce_tools.cli.completion import complete_databases, complete_snapshots
+from quiesce_tools.cli.formatting import format_properties
+from quiesce_tools.cli.options import (
+    NAMED_REPOSITORY,
+    MutatingCommand,
+    add_cluster_id_option,
+    add_yes_option,
+    coordinator_option,
+    find_credentials,
+)
+from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.json_forms import fields_to_json
+
+
+@click.command(name="recover", cls=MutatingCommand)
+@click.argument("snapshot", shell_complete=complete_snapshots)
+@click.option(
+    "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
+)
+@click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
+@click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
+@click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
+@add_cluster_id_option
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--detach", is_flag=True, help="Do not wait for the end.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def recover_snapshot(
+    output: Output, /, snapshot: str, repository: str | None, dry_run: bool, detach: bool, coordinator: str, **options: Any
+) -> None:
+    """Bring a database of a snapshot into the running cluster.
+
+    $ quiesce recover latest --database shop --as shop_yesterday
+
+    A whole database appears at once and complete. The recovery is a job: it continues after Ctrl-C.
+    """
+    run_recovery(output, coordinator, snapshot, dry_run=dry_run, detach=detach, repository=repository or "", **options)
+
+
+def run_recovery(
+    output: Output, coordinator: str, snapshot: str, *, dry_run: bool = False, detach: bool = False, **options: Any
+) -> None:
+    """Make a dry run, ask the user, and recover. `options` are the arguments of `Recoveries.run`."""
+    with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
+        plan = _follow_events(output, recoveries.run(snapshot, dry_run=True, **options))
+        if dry_run:
+            output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
+            return
+        output.confirm_loss(lambda: describe_plan(plan))
+        # `latest` may mean another snapshot by now.
+        events = recoveries.run(plan.request.snapshot_id, **options)
+        if detach:
+            job = next(events).recovery
+            text = f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
+            output.print_result(recovery_to_json(job), text)
+            return
+        follow_recovery(output, events)
+
+
+def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:
+    """Show a recovery until it ends, and then its result."""
+    recovery = _follow_events(output, events)
+    output.print_result(recovery_to_json(recovery), describe_result(recovery))
+
+
+def _follow_events(output: Output, events: Iterator[RecoveryEvent]) -> Recovery:
+    """Show the progress of a recovery or a dry run, and return its last state."""
+    recovery = Recovery()
+    try:
+        with ExitStack() as stack:
+            stages = StagedProgress(output, stack)
+            for event in events:
+                if event.HasField("recovery"):
+                    recovery = event.recovery
+                    if (progress := recovery.progress).total:
+                        stages.show_stage(progress.step.capitalize(), progress.done, progress.total, "records")
+            stages.complete()
+    except (KeyboardInterrupt, Unavailable):
+        if recovery.id and recovery.state == RECOVERY_STATE_RUNNING:
+            output.print_message(
+                f"The recovery continues. Follow it with `quiesce jobs watch {recovery.id}`, or end it with "
+                f"`quiesce jobs cancel {recovery.id}`."
+            )
+        raise
+    return recovery
+
+
+def describe_plan(plan: Recovery) -> str:
+    """Return what the recovery would do. The first line has all that a user must know before it starts."""
+    report = plan.report
+    text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
+    if report.whole.replaced_database:
+        records = format_amount(report.whole.replaced_records, "records")
+        text += f" The present `{report.database}` has {records}, and stays under another name."
+    return "\n".join([text, *_describe_missing_indexes(report)])
+
+
+def describe_result(recovery: Recovery) -> str:
+    """Return what a recovery has done, and what the user should do next."""
+    report = recovery.report
+    lines = [f"Recovered {_describe_source(recovery)} as database `{report.database}`."]
+    if replaced := report.whole.replaced_database:
+        lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
+    lines += _describe_missing_indexes(report)
+    lines.append("Parts of this database can be recovered only from later snapshots. Make one: quiesce backup")
+    return "\n".join(lines)
+
+
+def _describe_source(recovery: Recovery) -> str:
+    request, records = recovery.request, format_amount(recovery.report.records, "records")
+    return f"{records} of `{request.database}` from snapshot {request.snapshot_id}"
+
+
+def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
+    return [
+        f"Warning: index `{name}` was not built at the time of the snapshot. Create it again."
+        for name in report.whole.missing_indexes
+    ]
+
+
+def format_recovery_state(recovery: Recovery) -> str:
+    """Return the state of a recovery as a word, with its step while it runs."""
+    state = str(fields_to_json(recovery, "state")["state"])
+    return f"{state}: {recovery.progress.step}" if recovery.progress.step else state
+
+
+def format_recovery(recovery: Recovery) -> str:
+    """Return the properties of a recovery, one on each line."""
+    request, progress = recovery.request, recovery.progress
+    return format_properties(
+        {
+            "Recovery": f"{recovery.id}, {format_recovery_state(recovery)}",
+            "Progress": f"{progress.done:,} of {format_amount(progress.total, 'records')}" if progress.total else "",
+            "User": recovery.user,
+            "Snapshot": request.snapshot_id,
+            "Repository": request.repository,
+            "Database": request.database + (f", as {request.target}" if request.target else ""),
+            "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
+            "Replaced": recovery.report.whole.replaced_database,
+            "Attempts": recovery.attempts if recovery.attempts > 1 else "",
+            "Started": format_time(recovery.started_ms),
+            "Ended": format_time(recovery.ended_ms) if recovery.ended_ms else "",
+            "Error": recovery.error.message,
+        }
+    )
+
+
+def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
+    """Return a recovery or a dry run in its JSON form."""
+    request, report = recovery.request, recovery.report
+    json_form = {
+        **fields_to_json(recovery, "id", "state", "user", "attempts", "started_ms", "ended_ms"),
+        **fields_to_json(request, "repository", "snapshot_id", "database", "replace", "dry_run"),
+        # `target` is the cluster, in the results of all commands that change one.
+        "as": request.target or request.database,
+    }
+    if recovery.HasField("progress"):
+        json_form["progress"] = fields_to_json(recovery.progress, "step", "done", "total")
+    if recovery.HasField("report"):
+        json_form["records"] = report.records
+    if report.HasField("whole"):
+        json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
+    if recovery.HasField("error"):
+        json_form["error"] = fields_to_json(recovery.error, "reason", "message")
+    return json_form

@@ -1,0 +1,287 @@
+"""The jobs of recoveries and their service, with attempts that the test directs. `make deaths` has real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+
+from coordinator.recovery.jobs import MAX_ATTEMPTS, RecoveryJobs
+from coordinator.recovery.model import HIDDEN_TEXT, error_to_message
+from coordinator.recovery.service import RecoveriesService
+from coordinator.state.leadership import Leadership
+from quiesce import errors
+from quiesce.limits import RECOVERIES
+from quiesce.v1 import recovery_pb2 as pb
+from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
+from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, DATABASE_STATE_ONLINE, Database
+from quiesce.v1.node_pb2 import MemberList
+from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery, RecoveryEvent
+from quiesce_core.recovery.hidden import format_hidden_name
+from quiesce_core.server.access import CALLER, Caller
+from tests.unit.coordinator.fakes import FakeDocuments
+from tests.virtual_time import in_virtual_time
+from tests.waiting import until
+
+PART: Any = {"classes": ["Order"]}
+NO_CONTEXT: Any = None
+SUCCESS = Recovery(state=pb.RECOVERY_STATE_SUCCEEDED, report={"records": 7})
+
+
+def fail_with(error: errors.QuiesceError) -> Recovery:
+    return Recovery(state=pb.RECOVERY_STATE_FAILED, error=error_to_message(error))
+
+
+class World(FakeDocuments):
+    """The cluster, and the processes of all its coordinators. A process does what the test puts into its queue."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.admin = self
+        self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
+        self.tasks: list[asyncio.Task[Any]] = []
+        self._ids = itertools.count(1)
+
+    async def members(self) -> MemberList:
+        return MemberList(cluster_id="c1")
+
+    async def list_databases(self, *, all: bool = False) -> list[Database]:  # noqa: A002
+        self._called("list_databases")
+        return [database for database in self.databases.values() if all or database.state == DATABASE_STATE_ONLINE]
+
+    async def drop_database(self, name: str) -> None:
+        del self.databases[name]
+
+    async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
+        request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
+
+    async def run(self, recovery: Recovery, _: object, stop: asyncio.Event) -> AsyncGenerator[RecoveryEvent, None]:
+        queue: asyncio.Queue[Recovery | RecoveryEvent | None] = asyncio.Queue()
+        self.attempts.append((recovery, queue))
+        if recovery.id and not recovery.request.HasField("selection"):
+            name = format_hidden_name(recovery.id, recovery.attempts)
+            self.databases[name] = Database(name=name, state=DATABASE_STATE_IMPORTING, request_id=recovery.id)
+        self.tasks.append(asyncio.create_task(stop.wait()))
+        self.tasks[-1].add_done_callback(lambda _: queue.put_nowait(None))
+        while (item := await queue.get()) is not None:
+            yield item if isinstance(item, RecoveryEvent) else RecoveryEvent(recovery=item)
+            if isinstance(item, Recovery) and item.state:
+                return
+        raise errors.RecoveryInterrupted(detail="its process was killed by SIGKILL")
+
+    async def direct(self, number: int, *items: Recovery | RecoveryEvent | None) -> None:
+        """Wait for the process with this number, from 1, and let it report these items. None kills it."""
+        await until(lambda: len(self.attempts) >= number)
+        for item in items:
+            self.attempts[number - 1][1].put_nowait(item)
+        await asyncio.sleep(0.1)
+
+    def publish(self) -> None:
+        [name] = self.hidden_names
+        database = self.databases[name]
+        database.name, database.state = "shop", DATABASE_STATE_ONLINE
+        self.databases["shop"] = self.databases.pop(name)
+
+    @property
+    def hidden_names(self) -> list[str]:
+        return [name for name, database in self.databases.items() if database.state == DATABASE_STATE_IMPORTING]
+
+    async def start_coordinator(self) -> tuple[RecoveriesService, asyncio.Task[None]]:
+        """Start one that leads at once. The previous one does not notice, as if it stood still."""
+        client: Any = self
+        leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0)
+        await leadership._maintain_lease()
+        jobs = RecoveryJobs(
+            client=client,
+            processes=client,
+            leadership=leadership,
+            clock_ms=lambda: next(self._ids),
+            new_id=lambda: str(next(self._ids)),
+        )
+        self.tasks.append(asyncio.create_task(jobs.run_as_leader()))
+        return RecoveriesService(jobs, client), self.tasks[-1]
+
+
+def call_run(service: RecoveriesService, **fields: Any) -> asyncio.Task[list[RecoveryEvent]]:
+    async def collect_events() -> list[RecoveryEvent]:
+        return [event async for event in service.Run(RecoverRequest(**{"database": "shop", **fields}), NO_CONTEXT)]
+
+    return asyncio.create_task(collect_events())
+
+
+async def list_jobs(service: RecoveriesService) -> list[Recovery]:
+    return list((await service.List(pb.ListRecoveriesRequest(), NO_CONTEXT)).recoveries)
+
+
+@in_virtual_time
+async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    call = call_run(service, selection=PART)
+    await world.direct(1)
+    world.fail["write"] = [errors.NoLeader() for _ in range(10)]
+    await world.direct(1, SUCCESS)
+    assert not call.done()
+    assert (await list_jobs(service))[0].state == pb.RECOVERY_STATE_RUNNING
+    assert (await call)[-1].recovery.report.records == 7
+    assert not world.fail["write"]
+
+
+@pytest.mark.parametrize("published", [False, True])
+@in_virtual_time
+async def test_takeover_fences_the_old_attempt_and_publishes_once(published: bool) -> None:
+    world = World()
+    old, _ = await world.start_coordinator()
+    call = call_run(old, replace=True)
+    await world.direct(1)
+    if published:
+        world.publish()
+    new, _ = await world.start_coordinator()
+    await asyncio.sleep(1)
+    job_id = world.attempts[0][0].id
+    assert world.hidden_names == ([] if published else [format_hidden_name(job_id, 2)])
+    # The old coordinator wakes up. It neither drops the new attempt's database, nor ends the job.
+    await world.direct(1, None)
+    if published:
+        assert (await call)[-1].recovery.state == pb.RECOVERY_STATE_SUCCEEDED
+    else:
+        with pytest.raises(errors.JobTakenOver):
+            await call
+        assert world.hidden_names
+        world.publish()
+        await world.direct(2, SUCCESS)
+    [job] = await list_jobs(new)
+    assert (job.state, job.attempts, len(world.attempts)) == (pb.RECOVERY_STATE_SUCCEEDED, 2, 1 if published else 2)
+
+
+@in_virtual_time
+async def test_job_that_ends_each_coordinator_is_given_up() -> None:
+    world = World()
+    service, leader = await world.start_coordinator()
+    call_run(service).add_done_callback(lambda call: call.exception())
+    for number in range(1, MAX_ATTEMPTS + 1):
+        await world.direct(number)
+        leader.cancel()
+        service, leader = await world.start_coordinator()
+    await asyncio.sleep(1)
+    [job] = await list_jobs(service)
+    assert (job.error.reason, len(world.attempts), world.hidden_names) == ("RECOVERY_INTERRUPTED", MAX_ATTEMPTS, [])
+
+
+@pytest.mark.parametrize(
+    ("selection", "items", "cancel", "error"),
+    [
+        (None, [fail_with(errors.DamagedObject())], False, errors.DamagedObject),
+        (None, [Recovery(writing=True), None], False, errors.RecoveryInterrupted),
+        (None, [Recovery(writing=True)], True, errors.RecoveryCancelled),
+        (PART, [None], False, errors.RecoveryInterrupted),
+        (PART, [], True, errors.RecoveryCancelled),
+        (PART, [fail_with(errors.NoLeader())], False, errors.RecoveryInterrupted),
+        (PART, [Recovery(writing=True), None], False, errors.RecoveryUnfinished),
+        (PART, [Recovery(writing=True)], True, errors.RecoveryUnfinished),
+        (PART, [Recovery(writing=True), fail_with(errors.NoAnswer())], False, errors.RecoveryUnfinished),
+        (PART, [Recovery(writing=True), fail_with(errors.StaleVersion())], False, errors.StaleVersion),
+    ],
+)
+@in_virtual_time
+async def test_error_says_whether_anything_was_changed(
+    selection: Any, items: list[Recovery | None], cancel: bool, error: type[errors.QuiesceError]
+) -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    call = call_run(service, selection=selection)
+    await world.direct(1, *items)
+    if cancel:
+        ended = await service.Cancel(pb.RecoveryRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
+        assert ended.state == pb.RECOVERY_STATE_CANCELLED
+    with pytest.raises(error):
+        await call
+    assert not world.hidden_names
+
+
+@pytest.mark.parametrize("end", [None, fail_with(errors.OutcomeUnknown())])
+@in_virtual_time
+async def test_published_database_is_a_success_whatever_the_process_says(end: Recovery | None) -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    call = call_run(service)
+    await world.direct(1)
+    world.publish()
+    world.fail["list_databases"] = [errors.NoLeader(), errors.NoLeader()]
+    await world.direct(1, end)
+    assert (await call)[-1].recovery.state == pb.RECOVERY_STATE_SUCCEEDED
+    assert len(world.attempts) == 1
+
+
+@in_virtual_time
+async def test_whole_database_starts_again_after_the_cluster_was_away() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    call = call_run(service)
+    await world.direct(1, fail_with(errors.OutcomeUnknown()))
+    await world.direct(2, SUCCESS)
+    assert (await call)[-1].recovery.attempts == 2
+
+
+@in_virtual_time
+async def test_hidden_databases_without_a_running_attempt_are_dropped() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    call = call_run(service)
+    await world.direct(1)
+    in_use = world.hidden_names
+    for name in (format_hidden_name("recovery-gone", 1), "an-import"):
+        world.databases[name] = Database(name=name, state=DATABASE_STATE_IMPORTING)
+    await asyncio.sleep(60)
+    assert world.hidden_names == [*in_use, "an-import"]
+    call.cancel()
+
+
+@in_virtual_time
+async def test_requests_are_repeatable_and_limited() -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    calls = [call_run(service, request_id="a"), call_run(service, request_id="a")]
+    await world.direct(1)
+    with pytest.raises(errors.RequestIdReused):
+        await call_run(service, request_id="a", replace=True)
+    with pytest.raises(errors.RecoveryRefused, match="writes database `shop`"):
+        await call_run(service, database="other", target="shop")
+    others = [call_run(service, target=f"t{number}") for number in range(RECOVERIES - 1)]
+    others += [call_run(service, dry_run=True) for _ in range(RECOVERIES)]
+    await world.direct(2 * RECOVERIES)
+    for dry_run in (False, True):
+        with pytest.raises(errors.RecoveryRefused, match="limit"):
+            await call_run(service, target="more", dry_run=dry_run)
+    await world.direct(1, SUCCESS)
+    assert (await calls[0])[-1] == (await calls[1])[-1]
+    assert len(await list_jobs(service)) == RECOVERIES
+
+
+@pytest.mark.parametrize("may_read", [False, True])
+@in_virtual_time
+async def test_only_readers_see_values_of_records(may_read: bool) -> None:
+    world = World()
+    service, _ = await world.start_coordinator()
+    CALLER.set(Caller("olga", frozenset({RIGHT_RESTORE, RIGHT_MONITOR, *[RIGHT_READ] * may_read})))
+    dry_run = call_run(service, selection=PART, dry_run=True)
+    await world.direct(1, RecoveryEvent(changes={}), SUCCESS)
+    assert any(event.HasField("changes") for event in await dry_run) == may_read
+    call = call_run(service, selection={"where": "pin = 'secret'"})
+    try:
+        with errors.wrap_errors_after_change("Some records are recovered"):
+            raise errors.DuplicateKey(key="secret", index="User.pin", rid="#1:2")
+    except errors.FailedAfterChange as wrapped:
+        await world.direct(2, Recovery(writing=True), fail_with(wrapped))
+    with pytest.raises(errors.QuiesceError) as raised:
+        await call
+    [job] = await list_jobs(service)
+    for text in (str(raised.value), job.request.selection.where, str(job.error)):
+        assert ("secret" in text, HIDDEN_TEXT in text) == (may_read, not may_read)
+    CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
+    assert await list_jobs(service) == []
+    with pytest.raises(errors.UnknownJob):
+        await service.Get(pb.RecoveryRequest(job_id=job.id), NO_CONTEXT)
