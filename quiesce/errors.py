@@ -972,6 +972,12 @@ class RecoveryTargetExists(DatabaseExists):
     """
 
 
+class UploadGone(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The coordinator no longer has the uploaded file: it has waited too long, or another coordinator has taken over.
+    Run the command again.
+    """
+
+
 class RecoveryTooLarge(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
     """The recovery needs more than {limit}. Recover less at a time, or restore the snapshot into a new cluster."""
 

@@ -53,6 +53,8 @@ FORMER_DATABASES_BYTES = MEBIBYTE
 RECOVERIES = 2
 RECOVERY_MEMORY_BYTES = 2_048 * MEBIBYTE
 RECOVERY_S = 24 * 3_600
+# Seconds for which a coordinator keeps an uploaded snapshot file that no job has taken.
+UPLOAD_S = 3_600
 # The users of one cluster, the tokens of one user, and the databases that a user can be limited to. Every node keeps
 # them in memory.
 USERS = 1_000
@@ -94,6 +96,7 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Databases/SetKeyOwners": DEFINITION_BYTES,
     "/quiesce.v1.Databases/PublishRecovered": DEFINITION_BYTES,
     "/quiesce.v1.Transfers/Import": WINDOW_BYTES + MEBIBYTE,
+    "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,
     "/quiesce.v1.Query/Command": MEBIBYTE,
 }

@@ -13,13 +13,21 @@ import resource
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
 from coordinator.recovery.model import RECOVERY_JOBS, RecoveryTask, SnapshotSource, error_to_message
 from quiesce.client import AsyncClient
-from quiesce.errors import JobTakenOver, QuiesceError, RecoveryCancelled, RecoveryTooLarge
+from quiesce.errors import (
+    DatabaseNotInSnapshot,
+    JobTakenOver,
+    QuiesceError,
+    RecoveryCancelled,
+    RecoveryTooLarge,
+    UnknownSnapshot,
+)
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.text import format_size
@@ -27,6 +35,7 @@ from quiesce.v1.recovery_pb2 import (
     RECOVERY_STATE_FAILED,
     RECOVERY_STATE_SUCCEEDED,
     PartChanges,
+    RecoverRequest,
     Recovery,
     RecoveryEvent,
     RecoveryProgress,
@@ -37,8 +46,10 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshot_file import open_snapshot_file
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.snapshot.manifest import LATEST
 
 _PROGRESS_INTERVAL_S = 0.2
 # The cluster may elect a new leader meanwhile. That must not end the attempt.
@@ -91,9 +102,17 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
 
 
-def _open_point(source: SnapshotSource, snapshot_id: str) -> RecoveryPoint:
-    repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
-    return RecoveryPoint(repository, repository.find_snapshot(snapshot_id))
+def _open_point(source: SnapshotSource, request: RecoverRequest) -> RecoveryPoint:
+    if source.file:
+        point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
+        if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
+            raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
+    else:
+        repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
+        point = RecoveryPoint(repository, repository.find_snapshot(request.snapshot_id))
+    if request.database not in {database.name for database in point.manifest.databases}:
+        raise DatabaseNotInSnapshot(database=request.database, snapshot_id=point.manifest.snapshot_id)
+    return point
 
 
 async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWriter) -> RecoveryReport:
@@ -103,7 +122,9 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWrit
     ) as client:
         attempt = _SupervisedAttempt(recovery, task, client, events)
         attempt.report_progress("open")
-        point = await asyncio.to_thread(_open_point, task.source, request.snapshot_id)
+        point = await asyncio.to_thread(_open_point, task.source, request)
+        # The coordinator does not know the snapshot in a file.
+        request.snapshot_id = point.manifest.snapshot_id
         return await recover_database(client, point, request, attempt)
 
 
@@ -118,6 +139,7 @@ async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
         # Any error of a condition may quote the condition, or a value that it has met.
         message = error_to_message(error, shows_records=bool(recovery.request.selection.where))
         result = Recovery(state=RECOVERY_STATE_FAILED, error=message)
+    result.request.snapshot_id = recovery.request.snapshot_id
     events.write(RecoveryEvent(recovery=result))
 
 

@@ -32,6 +32,7 @@ from quiesce.errors import (
     RequestIdReused,
     Scope,
     UnknownJob,
+    WrongCluster,
 )
 from quiesce.limits import RECOVERIES
 from quiesce.v1.recovery_pb2 import (
@@ -148,7 +149,11 @@ class RecoveryJobs:
             RequestIdReused: a different request has the same id.
             QuiesceError: the errors of `RecoveryProcesses.choose_snapshot`.
         """
-        resolved = await self._resolve(request)
+        self._leadership.check_is_leader()
+        # The snapshot of an earlier job may be gone. This read takes no lock, because a repository may hang.
+        if (earlier := _find_by_request_id(await self.list(), request, user)) is not None:
+            return earlier.id
+        resolved = await self._resolve(request, user)
         async with self._start_lock:
             await self._history.ensure_class()
             jobs = await self._take_over_jobs()
@@ -169,7 +174,7 @@ class RecoveryJobs:
     @contextlib.asynccontextmanager
     async def admit_dry_run(self, request: RecoverRequest, user: str) -> AsyncIterator[Recovery]:
         """Provide the first state of a dry run, and count it while the block runs. Raises what `start` raises."""
-        resolved = await self._resolve(request)
+        resolved = await self._resolve(request, user)
         if self._dry_run_count >= RECOVERIES:
             raise RecoveryRefused(detail=f"{self._dry_run_count} dry runs are running, which is the limit")
         self._dry_run_count += 1
@@ -178,12 +183,19 @@ class RecoveryJobs:
         finally:
             self._dry_run_count -= 1
 
-    async def _resolve(self, request: RecoverRequest) -> RecoverRequest:
+    def check_is_leader(self) -> None:
+        """Raise NotLeading if another coordinator runs the jobs."""
+        self._leadership.check_is_leader()
+
+    async def _resolve(self, request: RecoverRequest, user: str) -> RecoverRequest:
         """Return a copy of a request with the id of its snapshot."""
         self._leadership.check_is_leader()
+        lineage = Lineage.from_member_list(await self._client.admin.members())
+        if request.expected_cluster_id not in ("", lineage.cluster_id):
+            raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
         resolved = RecoverRequest()
         resolved.CopyFrom(request)
-        await self._processes.choose_snapshot(resolved, Lineage.from_member_list(await self._client.admin.members()))
+        await self._processes.choose_snapshot(resolved, lineage, user)
         return resolved
 
     def _build_recovery(self, request: RecoverRequest, user: str, **fields: Any) -> Recovery:
@@ -194,6 +206,8 @@ class RecoveryJobs:
     def _start_runner(self, entry: StoredDocument[RecoveryJob]) -> None:
         runner = RecoveryRunner(entry, self._history, self._client, self._processes, self._clock_ms)
         self._runners[runner.job.id] = runner
+        release_upload = self._processes.uploads.take_for_job(runner.job.message.request.upload_id)
+        runner.task.add_done_callback(lambda _: release_upload())
         runner.task.add_done_callback(lambda _: self._runners.pop(runner.job.id))
 
     async def follow(self, job_id: str, *, cancel: bool = False) -> AsyncIterator[RecoveryJob]:
@@ -290,13 +304,7 @@ class RecoveryRunner:
             result = await self._run_attempts()
             hit_failpoint("recovery.settled")
             self._is_ending = True
-            ended = self.job.with_fields(
-                state=result.state,
-                report=result.report if result.HasField("report") else None,
-                error=result.error if result.HasField("error") else None,
-                ended_ms=self._clock_ms(),
-                progress=None,
-            )
+            ended = self.job.with_fields(ended_ms=self._clock_ms(), progress=None).merge(result)
             self._recorder.record_state(ended)
             await self._recorder.wait_latest_state_written()
             log.info("a recovery has ended", job=ended.id, user=ended.message.user, result=result.error.reason or "OK")

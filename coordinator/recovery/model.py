@@ -60,6 +60,12 @@ class RecoveryJob:
         message.MergeFrom(Recovery(**fields))
         return RecoveryJob(message)
 
+    def merge(self, changes: Recovery) -> RecoveryJob:
+        """Return a copy with all fields that are set in `changes`."""
+        merged = self.with_fields()
+        merged.message.MergeFrom(changes)
+        return merged
+
 
 def _decode_job(document: Mapping[str, Any]) -> RecoveryJob:
     try:

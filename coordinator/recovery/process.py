@@ -14,9 +14,10 @@ import msgspec
 import structlog
 
 from coordinator.recovery.model import RecoveryTask, SnapshotSource
+from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.transfer.process import Spool
-from quiesce.errors import DatabaseNotInSnapshot, RecoveryInterrupted, RecoveryTooLarge
+from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERIES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -29,8 +30,8 @@ from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("recovery")
 
-# For jobs and dry runs, and for the files that they read.
-_MAX_DIRECTORIES = 4 * RECOVERIES
+# One for each job and each dry run.
+_MAX_DIRECTORIES = 2 * RECOVERIES
 
 
 class RecoveryProcesses:
@@ -40,8 +41,8 @@ class RecoveryProcesses:
         cluster: the addresses of the nodes.
         repositories: the repositories.
         locate: returns the address of the repository that a request names.
-        directory: gets a directory for each process.
-        max_bytes: the maximum size of all files in it.
+        directory: gets a directory for each process, and the uploaded files.
+        max_bytes: the maximum size of all uploaded files.
         stall_s: the maximum time without progress.
     """
 
@@ -58,22 +59,27 @@ class RecoveryProcesses:
         self._cluster = list(cluster)
         self._repositories = repositories
         self._locate = locate
-        self._spool = Spool(directory, max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
-        self._stall_s = stall_s
+        self._spool = Spool(directory / "processes", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
+        self.uploads = SnapshotUploads(
+            Spool(directory / "uploads", max_bytes=max_bytes, max_transfers=_MAX_DIRECTORIES)
+        )
+        self.stall_s = stall_s
 
-    async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage) -> None:
+    async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
         """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
 
         Raises:
-            UnknownRepository, UnknownSnapshot, SeveralClusters, DatabaseNotInSnapshot: there is nothing to recover.
+            UnknownRepository, UnknownSnapshot, SeveralClusters, UploadGone: there is nothing to recover.
         """
+        if request.upload_id:
+            # Only the child process reads a file, because it may be hostile.
+            self.uploads.find_source(request.upload_id, user)
+            return
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
         if snapshot_id == LATEST and not request.cluster_id:
             manifest = await self._repositories.find_latest_in_history(location, lineage)
         else:
             manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
-        if request.database not in {database.name for database in manifest.databases}:
-            raise DatabaseNotInSnapshot(database=request.database, snapshot_id=manifest.snapshot_id)
         request.snapshot_id = manifest.snapshot_id
 
     async def run(
@@ -108,6 +114,9 @@ class RecoveryProcesses:
     async def _hold_source(self, recovery: Recovery) -> AsyncIterator[SnapshotSource]:
         """Keep the snapshot from being deleted while the block runs."""
         request = recovery.request
+        if request.upload_id:
+            yield self.uploads.find_source(request.upload_id, recovery.user)
+            return
         location = self._locate(request.repository)
         protection = Protection.from_message(await self._repositories.read_protection(location))
         reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
@@ -118,7 +127,7 @@ class RecoveryProcesses:
         lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S
         while time.monotonic() < deadline_s:
             try:
-                async with asyncio.timeout(self._stall_s):
+                async with asyncio.timeout(self.stall_s):
                     line = await anext(lines, b"")
                     # A killed process may leave half a line.
                     if not line.endswith(b"\n"):
@@ -126,7 +135,7 @@ class RecoveryProcesses:
                         log.warning("the process of a recovery has ended", how=ending, log=child.read_last_log_line())
                         raise RecoveryInterrupted(detail=f"its process {ending}")
             except TimeoutError:
-                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(self._stall_s)}") from None
+                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(self.stall_s)}") from None
             event = RecoveryEvent.FromString(base64.b64decode(line))
             yield event
             if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:

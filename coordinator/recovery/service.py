@@ -8,15 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
 
 from coordinator.recovery.jobs import RecoveryJobs
 from coordinator.recovery.model import RecoveryJob, error_from_message, hide_record_values
 from coordinator.recovery.process import RecoveryProcesses
+from coordinator.transfer.streams import FileCall
 from quiesce.errors import InvalidRequest, UnknownJob
-from quiesce.limits import REQUEST_ID_CHARACTERS
+from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UPLOAD_S
 from quiesce.text import clock_ms
 from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
-from quiesce.v1.access_pb2 import RIGHT_READ
+from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
     RECOVERY_STATE_UNSPECIFIED,
@@ -27,11 +29,13 @@ from quiesce.v1.recovery_pb2 import (
     Recovery,
     RecoveryEvent,
     RecoveryRequest,
+    UploadRequest,
+    UploadResponse,
 )
 from quiesce_core.recovery.hidden import get_target
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER
+from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
@@ -48,14 +52,30 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
     async def Run(self, request: RecoverRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
         """Start a recovery and follow it to its end, or make a dry run."""
         _validate_request(request)
-        caller = CALLER.get()
-        user = "" if caller is None else caller.name
+        user = _get_user_name()
         events = (
             self._run_dry(request, user) if request.dry_run else self._follow(await self._jobs.start(request, user))
         )
         async with contextlib.aclosing(events):
             async for event in events:
                 yield event
+
+    async def Upload(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
+        """Receive a snapshot file, and keep it until a job takes it or the call ends."""
+        require_right(RIGHT_WRITE)
+        self._jobs.check_is_leader()
+        call = FileCall(context, self._processes.stall_s)
+        header: UploadRequest.Header = await call.read_header()
+        if header.ByteSize() > REQUEST_TEXT:
+            raise InvalidRequest(detail=f"the name and the passphrase of the file have more than {REQUEST_TEXT} bytes")
+        with self._processes.uploads.create(
+            _get_user_name(), header.file_name or "the file", header.passphrase
+        ) as upload:
+            await call.receive_file(upload.directory, Path(upload.source.file), UploadResponse)
+            await call.send(UploadResponse(upload_id=upload.id))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(UPLOAD_S):
+                    await upload.taken_by_job.wait()
 
     async def Watch(self, request: RecoveryRequest, context: Context) -> AsyncIterator[RecoveryEvent]:
         """Follow a recovery from its current state to its end."""
@@ -105,12 +125,9 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
                         if _may_read():
                             yield event
                         continue
-                    state = Recovery()
-                    state.CopyFrom(first_state)
-                    state.MergeFrom(event.recovery)
+                    recovery = _redact(RecoveryJob(first_state).merge(event.recovery))
                     if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
-                        state.ended_ms = clock_ms()
-                    recovery = _redact(RecoveryJob(state))
+                        recovery.ended_ms = clock_ms()
                     yield RecoveryEvent(recovery=recovery)
                     if recovery.HasField("error"):
                         raise error_from_message(recovery.error)
@@ -125,6 +142,8 @@ def _validate_request(request: RecoverRequest) -> None:
         raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
     if len(request.request_id) > REQUEST_ID_CHARACTERS:
         raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
+    if request.upload_id and (request.repository or request.cluster_id):
+        raise InvalidRequest(detail="a file has one snapshot, so it takes no repository and no cluster id")
     if request.on_conflict not in OnConflict.values():
         raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
     if request.HasField("selection") and request.replace:
@@ -136,6 +155,11 @@ def _validate_request(request: RecoverRequest) -> None:
     request.DiscardUnknownFields()
     if request.ByteSize() != size:
         raise InvalidRequest(detail="the request has an unknown field: the client is newer than this coordinator")
+
+
+def _get_user_name() -> str:
+    caller = CALLER.get()
+    return "" if caller is None else caller.name
 
 
 def _may_read() -> bool:

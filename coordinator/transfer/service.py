@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
-import grpc.aio
 import msgspec
 
 from coordinator.transfer.process import (
@@ -17,8 +16,8 @@ from coordinator.transfer.process import (
     TransferProcess,
     append_to_file,
 )
-from quiesce.errors import DeadlineExceeded, InvalidRequest, TransferRefused
-from quiesce.limits import WINDOW_BYTES
+from coordinator.transfer.streams import FileCall
+from quiesce.errors import TransferRefused
 from quiesce.v1 import transfer_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.transfer_pb2 import (
@@ -68,12 +67,13 @@ class TransferService(TransfersServicer):
         context: Context,
     ) -> None:
         """Receive a file, then import it."""
-        header = await self._read_import_header(context)
+        call = FileCall(context, self._stall_s)
+        header: ImportHeader = await call.read_header()
         # The guard has only seen the call, and not the name of the database.
         authorize_current_caller(header, RIGHT_SCHEMA)
         async with self._open_transfer() as (directory, process):
             file = directory.path / "file"
-            await self._receive_file(context, directory, file)
+            await call.receive_file(directory, file, ImportResponse)
             arguments = ["import", str(file), f"--database={header.database}", f"--cluster={self._cluster}"]
             settings_path = directory.path / "settings"
             with settings_path.open("wb") as settings_file:
@@ -82,12 +82,13 @@ class TransferService(TransfersServicer):
             async for line in process.run(arguments, file_name=header.file_name or "the file"):
                 if line.get("type") == "result":
                     for part in _split_report_into_chunks(line):
-                        await self._send_response(context, ImportResponse(report=part))
+                        await call.send(ImportResponse(report=part))
                 else:
-                    await self._send_response(context, _build_response(ImportResponse, line))
+                    await call.send(_build_response(ImportResponse, line))
 
     async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         """Export to a file, then send it."""
+        call = FileCall(context, self._stall_s)
         async with self._open_transfer() as (directory, process):
             path = directory.path / ("file.json" if request.plain else "file.json.gz")
             arguments = ["export", f"--cluster={self._cluster}", *(["--plain"] if request.plain else [])]
@@ -98,12 +99,12 @@ class TransferService(TransfersServicer):
                     if line.get("type") == "result":
                         result = line
                     else:
-                        await self._send_response(context, _build_response(ExportResponse, line))
+                        await call.send(_build_response(ExportResponse, line))
             with path.open("rb") as stream:
                 while data := await asyncio.to_thread(stream.read, _CHUNK_BYTES):
-                    await self._send_response(context, ExportResponse(data=data))
+                    await call.send(ExportResponse(data=data))
             for part in _split_report_into_chunks(result):
-                await self._send_response(context, ExportResponse(report=part))
+                await call.send(ExportResponse(report=part))
 
     @contextlib.asynccontextmanager
     async def _open_transfer(self) -> AsyncIterator[tuple[TransferDirectory, TransferProcess]]:
@@ -117,52 +118,6 @@ class TransferService(TransfersServicer):
             task = asyncio.create_task(_clean_up_transfer(process, resources))
             self._cleanup_tasks.add(task)
             task.add_done_callback(self._cleanup_tasks.discard)
-
-    async def _read_import_header(self, context: Context) -> ImportHeader:
-        request = await self._read_next_request(context)
-        if request is None or request.WhichOneof("part") != "header":
-            raise InvalidRequest(detail="the first message of a transfer must be its header")
-        return request.header
-
-    async def _receive_file(self, context: Context, directory: TransferDirectory, path: Path) -> None:
-        """Write the received data to a file.
-
-        After each window, the size is counted and confirmed to the caller. A caller that waits for the confirmation has
-        no data in transit when the transfer is refused.
-        """
-        received_bytes = acknowledged_bytes = 0
-        await self._send_response(context, ImportResponse(received=0))
-        with path.open("wb") as file:
-            while (request := await self._read_next_request(context)) is not None:
-                if request.WhichOneof("part") != "data" or len(request.data) > WINDOW_BYTES:
-                    raise InvalidRequest(detail=f"each message after the header must contain 1 to {WINDOW_BYTES} bytes")
-                await asyncio.to_thread(append_to_file, file, request.data)
-                received_bytes += len(request.data)
-                if received_bytes - acknowledged_bytes >= WINDOW_BYTES:
-                    directory.reserve_bytes(received_bytes - acknowledged_bytes)
-                    acknowledged_bytes = received_bytes
-                    await self._send_response(context, ImportResponse(received=received_bytes))
-        directory.reserve_bytes(received_bytes - acknowledged_bytes)
-        await self._send_response(context, ImportResponse(received=received_bytes))
-
-    async def _read_next_request(self, context: Context) -> ImportRequest | None:
-        try:
-            async with asyncio.timeout(self._stall_s):
-                request = await context.read()
-        except TimeoutError:
-            raise DeadlineExceeded(
-                operation="The upload of the next part of the file", seconds=f"{self._stall_s:g}"
-            ) from None
-        return None if request is grpc.aio.EOF else request
-
-    async def _send_response(self, context: Context, message: ImportResponse | ExportResponse) -> None:
-        try:
-            async with asyncio.timeout(self._stall_s):
-                await context.write(message)
-        except TimeoutError:
-            raise DeadlineExceeded(
-                operation="The delivery of the next response", seconds=f"{self._stall_s:g}"
-            ) from None
 
 
 @contextlib.asynccontextmanager

@@ -490,6 +490,7 @@ class Recoveries(CoordinatorClient[AsyncRecoveries]):
     _async_class = AsyncRecoveries
 
     run = make_blocking_iterator(AsyncRecoveries.run)
+    upload = make_blocking_iterator(AsyncRecoveries.upload)
     watch = make_blocking_iterator(AsyncRecoveries.watch)
     cancel = make_blocking_method(AsyncRecoveries.cancel)
     get = make_blocking_method(AsyncRecoveries.get)

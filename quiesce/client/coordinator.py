@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Self, TypeVar, cast
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -185,8 +185,10 @@ class AsyncCoordinatorClient(Generic[Stub]):
 
     async def _stream_with_failover(
         self,
-        select_method: Callable[[Stub], UnaryStreamMultiCallable[Request, Response]],
-        request: Request,
+        select_method: Callable[
+            [Stub], UnaryStreamMultiCallable[Request, Response] | StreamStreamMultiCallable[Request, Response]
+        ],
+        request: Request | FileUpload[Request],
         operation: str,
         *,
         idempotency: Idempotency = Idempotency.READ_ONLY,
@@ -741,24 +743,43 @@ class AsyncDrills(AsyncCoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
         return [drill for page in pages for drill in page.drills]
 
 
-class _UploadWindow:
-    """Flow control of an upload: the client sends only as many bytes as the coordinator has permitted.
+class FileUpload(Generic[Request]):
+    """The requests that send a file: the header, and then only as many bytes as the coordinator has permitted.
 
-    So no message is in flight when the coordinator refuses the upload (grpc/grpc#36066).
+    So no message is in flight when the coordinator refuses the upload (grpc/grpc#36066). If it refuses the header,
+    another call can send the same object.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, file: BinaryIO, header: Request) -> None:
+        self._file = file
+        self._header = header
         self._limit_bytes = 0
         self._advanced = asyncio.Event()
 
     def acknowledge_bytes(self, received_bytes: int) -> None:
+        """Permit the next window."""
         self._limit_bytes = received_bytes + WINDOW_BYTES
         self._advanced.set()
 
-    async def wait_for_send_window(self, end_offset: int) -> None:
-        while end_offset > self._limit_bytes:
-            self._advanced.clear()
-            await self._advanced.wait()
+    async def __aiter__(self) -> AsyncIterator[Request]:
+        yield self._header
+        sent_bytes, request_type = 0, cast("Callable[..., Request]", type(self._header))
+        while True:
+            while sent_bytes + _CHUNK_BYTES > self._limit_bytes:
+                self._advanced.clear()
+                await self._advanced.wait()
+            if not (data := await asyncio.to_thread(self._file.read, _CHUNK_BYTES)):
+                return
+            sent_bytes += len(data)
+            yield request_type(data=data)
+
+
+def open_for_upload(path: Path) -> BinaryIO:
+    """Open a file of the caller. Raises FileUnusable."""
+    try:
+        return path.open("rb")
+    except OSError as error:
+        raise FileUnusable(file=path, detail=error.strerror or error) from error
 
 
 class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStub"]):
@@ -779,27 +800,14 @@ class AsyncTransfers(AsyncCoordinatorClient["transfer_pb2_grpc.TransfersAsyncStu
             TransferRefused: the coordinator runs too many transfers, or the file is too large for it.
             QuiesceError: the errors of `quiesce_core.orientdb.import_database`.
         """
-        try:
-            file = path.open("rb")
-        except OSError as error:
-            raise FileUnusable(file=path, detail=error.strerror or error) from error
-        with file:
+        with open_for_upload(path) as file:
             header = ImportHeader(database=database, file_name=str(path), settings=settings)
-            window = _UploadWindow()
-
-            async def generate_requests() -> AsyncIterator[ImportRequest]:
-                yield ImportRequest(header=header)
-                sent_bytes = 0
-                while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
-                    sent_bytes += len(data)
-                    await window.wait_for_send_window(sent_bytes)
-                    yield ImportRequest(data=data)
-
-            responses = self._open_stream(lambda stub: stub.Import, generate_requests(), "the import")
+            upload = FileUpload(file, ImportRequest(header=header))
+            responses = self._open_stream(lambda stub: stub.Import, upload, "the import")
             try:
                 async for response in responses:
                     if response.WhichOneof("event") == "received":
-                        window.acknowledge_bytes(response.received)
+                        upload.acknowledge_bytes(response.received)
                     yield response
             finally:
                 await responses.aclose()

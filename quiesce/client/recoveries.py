@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import builtins
+import contextlib
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from pathlib import Path
 
 from quiesce.client.calls import Idempotency
-from quiesce.client.coordinator import AsyncCoordinatorClient
+from quiesce.client.coordinator import AsyncCoordinatorClient, FileUpload, open_for_upload
 from quiesce.records import RID, arguments
 from quiesce.v1 import recovery_pb2_grpc
 from quiesce.v1.recovery_pb2 import (
@@ -20,6 +22,8 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryEvent,
     RecoveryRequest,
     RecoverySelection,
+    UploadRequest,
+    UploadResponse,
 )
 
 # The id of each recovery begins with this, and that of no other job does.
@@ -38,6 +42,8 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         *,
         repository: str = "",
         cluster_id: str = "",
+        upload_id: str = "",
+        expected_cluster_id: str = "",
         target: str = "",
         replace: bool = False,
         classes: Sequence[str] | None = None,
@@ -56,6 +62,8 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot; empty: the coordinator's default.
             cluster_id: the name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
+            upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
+            expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
             target: the name of the database in the cluster; empty: the same name.
             replace: if a whole database finds its name taken, the database that has it gets another name.
             classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
@@ -77,6 +85,8 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             database=database,
             repository=repository,
             cluster_id=cluster_id,
+            upload_id=upload_id,
+            expected_cluster_id=expected_cluster_id,
             target=target,
             replace=replace,
             on_conflict=on_conflict,
@@ -98,6 +108,26 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         idempotency = Idempotency.READ_ONLY if dry_run else Idempotency.IDEMPOTENT
         events = self._stream_with_failover(lambda stub: stub.Run, request, "the recovery", idempotency=idempotency)
         return self._follow_job(events, _get_running_job_id, self._open_watch_stream)
+
+    async def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
+        """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
+
+        Keep the iterator open, and read no further, until `run` has started the job. Until then, closing it
+        removes the file.
+
+        Raises:
+            FileUnusable: the file cannot be read.
+            TransferRefused: the coordinator has too many files, or this one is too large for it.
+        """
+        header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
+        with open_for_upload(path) as file:
+            upload = FileUpload(file, UploadRequest(header=header))
+            responses = self._stream_with_failover(lambda stub: stub.Upload, upload, "the upload")
+            async with contextlib.aclosing(responses):
+                async for response in responses:
+                    if response.HasField("received"):
+                        upload.acknowledge_bytes(response.received)
+                    yield response
 
     def watch(self, job_id: str) -> AsyncIterator[RecoveryEvent]:
         """Yield the events of a recovery until it ends. Raises the errors of `run`, and UnknownJob."""

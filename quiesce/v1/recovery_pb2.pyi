@@ -75,6 +75,8 @@ class RecoverRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UPLOAD_ID_FIELD_NUMBER: _builtins.int
+    EXPECTED_CLUSTER_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -95,6 +97,10 @@ class RecoverRequest(_message.Message):
     """The name or id of the cluster that `latest` means. Empty: this cluster, if the repository has its snapshots."""
     request_id: _builtins.str
     """An id that the caller chooses, at most 100 characters. A repeated request with the same id follows the same job."""
+    upload_id: _builtins.str
+    """Read the file that the caller has sent with Upload, in place of a repository."""
+    expected_cluster_id: _builtins.str
+    """Refuse the request with WRONG_CLUSTER if the coordinator belongs to a cluster with another id. Empty: no check."""
     @_builtins.property
     def selection(self) -> Global___RecoverySelection:
         """Not set: the whole database."""
@@ -113,14 +119,89 @@ class RecoverRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        upload_id: _builtins.str = ...,
+        expected_cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecoverRequest: _TypeAlias = RecoverRequest  # noqa: Y015
+
+@_typing.final
+class UploadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Header(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FILE_NAME_FIELD_NUMBER: _builtins.int
+        PASSPHRASE_FIELD_NUMBER: _builtins.int
+        file_name: _builtins.str
+        """The name of the file in error messages."""
+        passphrase: _builtins.str
+        """Empty: the file is plain."""
+        def __init__(
+            self,
+            *,
+            file_name: _builtins.str = ...,
+            passphrase: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["file_name", b"file_name", "passphrase", b"passphrase"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """At most 4 MiB."""
+    @_builtins.property
+    def header(self) -> Global___UploadRequest.Header: ...
+    def __init__(
+        self,
+        *,
+        header: Global___UploadRequest.Header | None = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "header", b"header", "part", b"part"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "header", b"header", "part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["header", "data"]  # noqa: Y015
+    _WhichOneofArgType_part: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_part) -> _WhichOneofReturnType_part | None: ...
+
+Global___UploadRequest: _TypeAlias = UploadRequest  # noqa: Y015
+
+@_typing.final
+class UploadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECEIVED_FIELD_NUMBER: _builtins.int
+    UPLOAD_ID_FIELD_NUMBER: _builtins.int
+    received: _builtins.int
+    """Number of received bytes of the file."""
+    upload_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        received: _builtins.int = ...,
+        upload_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "received", b"received", "upload_id", b"upload_id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "received", b"received", "upload_id", b"upload_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["received", "upload_id"]  # noqa: Y015
+    _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
+
+Global___UploadResponse: _TypeAlias = UploadResponse  # noqa: Y015
 
 @_typing.final
 class RecoveryRequest(_message.Message):

@@ -41,6 +41,11 @@ class RecoveriesStub:
                 request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
                 _registered_method=True)
+        self.Upload = channel.stream_stream(
+                '/quiesce.v1.Recoveries/Upload',
+                request_serializer=quiesce_dot_v1_dot_recovery__pb2.UploadRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recovery__pb2.UploadResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/quiesce.v1.Recoveries/Watch',
                 request_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryRequest.SerializeToString,
@@ -76,6 +81,19 @@ class RecoveriesServicer:
 
         The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
         RIGHT_READ.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Upload(self, request_iterator, context):
+        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+        caller has closed its side, the last answer has the id.
+
+        The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
+        this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+
+        The caller chooses what the file contains, and so also needs RIGHT_WRITE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -118,6 +136,11 @@ def add_RecoveriesServicer_to_server(servicer, server):
                     servicer.Run,
                     request_deserializer=quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.SerializeToString,
+            ),
+            'Upload': grpc.stream_stream_rpc_method_handler(
+                    servicer.Upload,
+                    request_deserializer=quiesce_dot_v1_dot_recovery__pb2.UploadRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recovery__pb2.UploadResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -169,6 +192,33 @@ class Recoveries:
             '/quiesce.v1.Recoveries/Run',
             quiesce_dot_v1_dot_recovery__pb2.RecoverRequest.SerializeToString,
             quiesce_dot_v1_dot_recovery__pb2.RecoveryEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Upload(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/quiesce.v1.Recoveries/Upload',
+            quiesce_dot_v1_dot_recovery__pb2.UploadRequest.SerializeToString,
+            quiesce_dot_v1_dot_recovery__pb2.UploadResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,15 @@ class RecoveriesStub:
     The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
     RIGHT_READ.
     """
+    Upload: _grpc.StreamStreamMultiCallable[_recovery_pb2.UploadRequest, _recovery_pb2.UploadResponse]
+    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+    caller has closed its side, the last answer has the id.
+
+    The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
+    this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+
+    The caller chooses what the file contains, and so also needs RIGHT_WRITE.
+    """
     Watch: _grpc.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]
     """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
     UNAVAILABLE before a final state, the job still runs. Follow it at the coordinator that leads.
@@ -72,6 +81,15 @@ class RecoveriesAsyncStub(RecoveriesStub):
 
     The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
     RIGHT_READ.
+    """
+    Upload: _aio.StreamStreamMultiCallable[_recovery_pb2.UploadRequest, _recovery_pb2.UploadResponse]  # type: ignore[assignment]
+    """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+    caller has closed its side, the last answer has the id.
+
+    The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
+    this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+
+    The caller chooses what the file contains, and so also needs RIGHT_WRITE.
     """
     Watch: _aio.UnaryStreamMultiCallable[_recovery_pb2.RecoveryRequest, _recovery_pb2.RecoveryEvent]  # type: ignore[assignment]
     """Follows a recovery from its current state to its end. If the stream ends with JOB_TAKEN_OVER, NOT_LEADING or
@@ -104,6 +122,21 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
 
         The caller needs the right in the database of the snapshot, and in the database that is written. `where` also needs
         RIGHT_READ.
+        """
+
+    @_abc_1.abstractmethod
+    def Upload(
+        self,
+        request_iterator: _MaybeAsyncIterator[_recovery_pb2.UploadRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_recovery_pb2.UploadResponse], _abc.AsyncIterator[_recovery_pb2.UploadResponse]]:
+        """Receives a snapshot file for `upload_id` in Run. Header, data and flow control are as in Transfers.Import. After the
+        caller has closed its side, the last answer has the id.
+
+        The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
+        this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+
+        The caller chooses what the file contains, and so also needs RIGHT_WRITE.
         """
 
     @_abc_1.abstractmethod

@@ -283,7 +283,9 @@ def _summarise_page(rows: list[SegmentRow]) -> PageSummary:
 
 def _build_record(cluster: int, key: bytes, value: bytes) -> Record:
     version, kind = STORED_HEADER.unpack_from(value)
-    return Record(cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[STORED_HEADER.size :])
+    return Record(
+        cluster=cluster, position=int.from_bytes(key), version=version, kind=kind, body=value[STORED_HEADER.size :]
+    )
 
 
 class _SegmentCache:

@@ -119,6 +119,7 @@ _SUBJECT_FIELDS = (
     "dry_run",
     "target",
     "replace",
+    "upload_id",
 )
 _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.
@@ -176,6 +177,9 @@ class Caller:
         # The result of a condition tells what the records contain.
         if isinstance(request, RecoverRequest) and request.selection.where:
             self.require_right(RIGHT_READ)
+        # The caller chooses what a file contains.
+        if isinstance(request, RecoverRequest) and request.upload_id:
+            self.require_right(RIGHT_WRITE)
         if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
             for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target")):
                 database = getattr(request, field)

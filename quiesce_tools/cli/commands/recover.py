@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from shlex import quote
 from typing import Any
 
@@ -12,7 +13,7 @@ import click
 from quiesce.client import Recoveries
 from quiesce.errors import Unavailable
 from quiesce.text import format_amount, format_time
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, Recovery, RecoveryEvent, RecoveryReport
+from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, Recovery, RecoveryEvent, RecoveryReport, UploadResponse
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -24,6 +25,7 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
 from quiesce_tools.json_forms import fields_to_json
 
 
@@ -36,29 +38,42 @@ from quiesce_tools.json_forms import fields_to_json
 @click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
 @add_cluster_id_option
+@add_passphrase_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--detach", is_flag=True, help="Do not wait for the end.")
 @add_yes_option
 @coordinator_option
 @pass_output
-def recover_snapshot(
-    output: Output, /, snapshot: str, repository: str | None, dry_run: bool, detach: bool, coordinator: str, **options: Any
-) -> None:
+def recover_snapshot(output: Output, /, snapshot: str, repository: str | None, **options: Any) -> None:
     """Bring a database of a snapshot into the running cluster.
 
     $ quiesce recover latest --database shop --as shop_yesterday
 
-    A whole database appears at once and complete. The recovery is a job: it continues after Ctrl-C.
+    SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The recovery is a job: it
+    continues after Ctrl-C.
     """
-    run_recovery(output, coordinator, snapshot, dry_run=dry_run, detach=detach, repository=repository or "", **options)
+    source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
+    run_recovery(output, source, repository=repository or "", **options)
 
 
 def run_recovery(
-    output: Output, coordinator: str, snapshot: str, *, dry_run: bool = False, detach: bool = False, **options: Any
+    output: Output,
+    source: str | Path,
+    *,
+    coordinator: str,
+    passphrase_file: Path | None = None,
+    dry_run: bool = False,
+    detach: bool = False,
+    **options: Any,
 ) -> None:
-    """Make a dry run, ask the user, and recover. `options` are the arguments of `Recoveries.run`."""
+    """Make a dry run, ask the user, and recover from a snapshot or a file. `options` are those of `Recoveries.run`."""
     with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
-        plan = _follow_events(output, recoveries.run(snapshot, dry_run=True, **options))
+        if isinstance(source, Path):
+            # The coordinator keeps the file while this stream is open: until the client is closed.
+            responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
+            options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
+        snapshot_id = "" if isinstance(source, Path) else source
+        plan = _follow_events(output, recoveries.run(snapshot_id, dry_run=True, **options))
         if dry_run:
             output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
             return
@@ -71,6 +86,23 @@ def run_recovery(
             output.print_result(recovery_to_json(job), text)
             return
         follow_recovery(output, events)
+
+
+def _check_file(path: Path, passphrase_file: Path | None) -> str:
+    """Find a cut file or a wrong passphrase before the upload, and return the passphrase."""
+    # Imported here, because `quiesce jobs` does not need it.
+    from quiesce_core.repository.snapshot_file import open_snapshot_file
+
+    passphrase = find_passphrase(path, passphrase_file)
+    open_snapshot_file(path, passphrase, check_packs=False)
+    return passphrase
+
+
+def _follow_upload(output: Output, responses: Iterator[UploadResponse], size_bytes: int) -> str:
+    with output.show_progress("Upload", total=size_bytes, unit="bytes") as progress:
+        while not (response := next(responses)).upload_id:
+            progress.update(response.received)
+    return response.upload_id
 
 
 def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,7 +13,9 @@ import pytest
 from coordinator.recovery.jobs import MAX_ATTEMPTS, RecoveryJobs
 from coordinator.recovery.model import HIDDEN_TEXT, error_to_message
 from coordinator.recovery.service import RecoveriesService
+from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.state.leadership import Leadership
+from coordinator.transfer.process import Spool
 from quiesce import errors
 from quiesce.limits import RECOVERIES
 from quiesce.v1 import recovery_pb2 as pb
@@ -41,6 +44,7 @@ class World(FakeDocuments):
     def __init__(self) -> None:
         super().__init__()
         self.admin = self
+        self.uploads = SnapshotUploads(Spool(Path("unused"), max_bytes=0, max_transfers=0))
         self.attempts: list[tuple[Recovery, asyncio.Queue[Recovery | RecoveryEvent | None]]] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self._ids = itertools.count(1)
