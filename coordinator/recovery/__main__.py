@@ -18,7 +18,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from coordinator.recovery.model import RECOVERY_JOBS, RecoveryTask, SnapshotSource, error_to_message
+from coordinator.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DatabaseNotInSnapshot,
@@ -102,7 +102,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
 
 
-def _open_point(source: SnapshotSource, request: RecoverRequest) -> RecoveryPoint:
+def _open_point(source: RecoverySource, request: RecoverRequest) -> RecoveryPoint:
     if source.file:
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
         if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):

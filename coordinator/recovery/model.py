@@ -82,7 +82,7 @@ RECOVERY_JOBS: DocumentClass[RecoveryJob] = DocumentClass(
 )
 
 
-class SnapshotSource(msgspec.Struct, frozen=True):
+class RecoverySource(msgspec.Struct, frozen=True):
     """Where the snapshot is: in a repository with this protection, or in a file with this passphrase."""
 
     repository: str = ""
@@ -97,7 +97,7 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     """The input of the child process."""
 
     cluster: list[str]
-    source: SnapshotSource
+    source: RecoverySource
     # The encoded `Recovery`, with the request, the id of the job and the number of this attempt.
     recovery: bytes
     # The record id of the job's document. None: a dry run.

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from coordinator.recovery.model import RecoveryTask, SnapshotSource
+from coordinator.recovery.model import RecoverySource, RecoveryTask
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.transfer.process import Spool
@@ -111,7 +111,7 @@ class RecoveryProcesses:
                         await child.kill()
 
     @contextlib.asynccontextmanager
-    async def _hold_source(self, recovery: Recovery) -> AsyncIterator[SnapshotSource]:
+    async def _hold_source(self, recovery: Recovery) -> AsyncIterator[RecoverySource]:
         """Keep the snapshot from being deleted while the block runs."""
         request = recovery.request
         if request.upload_id:
@@ -121,7 +121,7 @@ class RecoveryProcesses:
         protection = Protection.from_message(await self._repositories.read_protection(location))
         reason = f"recovery {recovery.id} reads it" if recovery.id else "the dry run of a recovery reads it"
         async with self._repositories.pin_temporarily(location, request.snapshot_id, reason):
-            yield SnapshotSource(self._repositories.known_repositories.add_profile(location), protection)
+            yield RecoverySource(self._repositories.known_repositories.add_profile(location), protection)
 
     async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
         lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from coordinator.recovery.model import SnapshotSource
+from coordinator.recovery.model import RecoverySource
 from coordinator.transfer.process import Spool, TransferDirectory
 from quiesce.errors import UploadGone
 
@@ -20,7 +20,7 @@ class SnapshotUpload:
     id: str
     user: str
     directory: TransferDirectory
-    source: SnapshotSource
+    source: RecoverySource
     resources: contextlib.ExitStack
     holder_count: int = 0
     taken_by_job: asyncio.Event = field(default_factory=asyncio.Event)
@@ -38,7 +38,7 @@ class SnapshotUploads:
         """Provide the place for a file while the block runs. Raises the errors of `Spool.allocate_directory`."""
         resources = contextlib.ExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
-        source = SnapshotSource(file=str(directory.path / "file"), file_name=file_name, passphrase=passphrase)
+        source = RecoverySource(file=str(directory.path / "file"), file_name=file_name, passphrase=passphrase)
         upload = SnapshotUpload(secrets.token_hex(16), user, directory, source, resources)
         self._uploads[upload.id] = upload
         release = self._hold(upload)
@@ -47,7 +47,7 @@ class SnapshotUploads:
         finally:
             release()
 
-    def find_source(self, upload_id: str, user: str) -> SnapshotSource:
+    def find_source(self, upload_id: str, user: str) -> RecoverySource:
         """Return a file that a user has sent. Raises UploadGone."""
         upload = self._uploads.get(upload_id)
         if upload is None or upload.user != user:
