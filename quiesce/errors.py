@@ -362,7 +362,7 @@ class UnknownDatabase(NotApplied, status=Status.NOT_FOUND):
 
 class DatabaseNotInSnapshot(UnknownDatabase):
     """There is no database `{database}` in snapshot {snapshot_id}. `quiesce snapshots` lists the databases of each
-    snapshot.
+    snapshot. If the database was dropped, choose an older one.
     """
 
 
@@ -951,12 +951,6 @@ class IndexNotRestored(QuiesceError, status=Status.FAILED_PRECONDITION):
 class DatabaseNotRestored(DamagedStore):
     """The restored store differs from the snapshot in database {databases}: {detail}. Nothing was restored. Restore
     another snapshot, or add `{option}` to restore the other databases.
-    """
-
-
-class DatabaseNotInSnapshot(UnknownDatabase):
-    """Snapshot {snapshot_id} has no database `{database}`. If the database was dropped, choose an older snapshot:
-    `quiesce snapshots` lists them.
     """
 
 
