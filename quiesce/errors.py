@@ -361,8 +361,8 @@ class UnknownDatabase(NotApplied, status=Status.NOT_FOUND):
 
 
 class DatabaseNotInSnapshot(UnknownDatabase):
-    """There is no database `{database}` in snapshot {snapshot_id}. `quiesce snapshots` lists the databases of each
-    snapshot. If the database was dropped, choose an older one.
+    """There is no database `{database}` in snapshot {snapshot_id}. `quiesce snapshots list --readable` lists the
+    databases of each snapshot. If the database was dropped, choose an older one.
     """
 
 

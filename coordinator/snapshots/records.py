@@ -26,7 +26,6 @@ from coordinator.repositories.access import Repositories, RepositoryThreads, req
 from coordinator.repositories.known_repositories import KnownRepositories
 from quiesce.errors import (
     AnswerTooLarge,
-    DamagedObject,
     InvalidRequest,
     NotAllowed,
     ServerOverloaded,
@@ -48,7 +47,6 @@ from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
 from quiesce_core.repository.recovery_point import RecoveryPoint, Segment, SnapshotDatabase
-from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
@@ -241,31 +239,25 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         The guard of the server has checked the right to the database, by its name.
 
         Raises:
-            SnapshotDeleted: the snapshot does not exist after the read. Missing objects are no damage then.
+            SnapshotDeleted: the snapshot does not exist after the read.
         """
         location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
         if snapshot_id == LATEST:
             raise InvalidRequest(detail="`latest` can change between two calls; use the snapshot id that Open returns")
         if not request.database:
             raise InvalidRequest(detail="the database name is missing")
-        deleted_error = SnapshotDeleted(snapshot_id=snapshot_id, repository=location)
 
         def read_and_check(opened: _OpenDatabase) -> Result:
-            try:
-                result = read(opened)
-            except DamagedObject:
-                if has_snapshot(opened.point.repository, snapshot_id):
-                    raise
-                raise deleted_error from None
-            if not has_snapshot(opened.point.repository, snapshot_id):
-                raise deleted_error
+            result = read(opened)
+            # The packs of a deleted snapshot stay for a day, and pages may be in the cache.
+            opened.point.check_not_deleted()
             return result
 
         async def open_and_read() -> Result:
             try:
                 opened = await self._open_database(location, snapshot_id, request.database)
             except UnknownSnapshot:
-                raise deleted_error from None
+                raise SnapshotDeleted(snapshot_id=snapshot_id, repository=location) from None
             return await self._threads.run(location, lambda: read_and_check(opened))
 
         return await self._run_in_slot(location, open_and_read)
@@ -279,7 +271,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         _authorize_snapshot(await self._fetch_lineage(), manifest)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
-            own_point = point or RecoveryPoint(repository, manifest)
+            own_point = point or RecoveryPoint(repository, manifest, is_pinned=False)
             return _OpenDatabase(own_point, own_point.open_database(name), own_point.list_rows(name))
 
         key = location, snapshot_id, name

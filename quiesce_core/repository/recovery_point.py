@@ -17,13 +17,14 @@ from itertools import groupby, islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from quiesce.errors import DamagedObject, DatabaseNotInSnapshot
+from quiesce.errors import DamagedObject, DatabaseNotInSnapshot, SnapshotDeleted
 from quiesce.records.point_database import PageSummary
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import Record, ScanResponse
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository import storage
 from quiesce_core.repository.pack_reads import PackFetcher
+from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress
@@ -65,13 +66,15 @@ class Segment(NamedTuple):
 class RecoveryPoint:
     """A state that can be restored: one snapshot. Several threads may use it at the same time.
 
-    The caller pins the snapshot while it reads: see `pin_while_reading`.
+    The caller pins the snapshot while it reads: see `pin_while_reading`. If it cannot, it says so with `is_pinned`.
+    Reads then raise SnapshotDeleted instead of DamagedObject if the snapshot is gone.
 
     Raises:
         DamagedObject: the page table is missing or was changed, or does not match the manifest.
     """
 
-    def __init__(self, repository: Repository, manifest: Manifest) -> None:
+    def __init__(self, repository: Repository, manifest: Manifest, *, is_pinned: bool = True) -> None:
+        self._is_pinned = is_pinned
         self.repository = repository
         self.manifest = manifest
         self.table = read_checked_table(repository, manifest)
@@ -140,9 +143,19 @@ class RecoveryPoint:
         Raises:
             DamagedObject: a pack is missing, or a segment does not match its row.
         """
-        with closing(self._fetcher.fetch_frames(rows)) as frames:
-            for row, frame in frames:
-                yield self._check_segment(row, frame)
+        try:
+            with closing(self._fetcher.fetch_frames(rows)) as frames:
+                for row, frame in frames:
+                    yield self._check_segment(row, frame)
+        except DamagedObject:
+            if not self._is_pinned:
+                self.check_not_deleted()
+            raise
+
+    def check_not_deleted(self) -> None:
+        """Raise SnapshotDeleted if the repository no longer has the snapshot."""
+        if not has_snapshot(self.repository, self.manifest.snapshot_id):
+            raise SnapshotDeleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
 
     def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
         """Yield the records in rows of the page table. Raises DamagedObject."""

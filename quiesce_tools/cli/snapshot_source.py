@@ -13,6 +13,7 @@ from quiesce_tools.cli.options import find_credentials, is_repository_address
 from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
 
 if TYPE_CHECKING:
+    from quiesce.errors import QuiesceError
     from quiesce.records.point_database import PointDatabase
     from quiesce_core.repository import RecoveryPoint
 
@@ -82,10 +83,12 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Ite
 
     repository = open_repository(source.repository)
     manifest = repository.find_snapshot(snapshot, source.cluster_id)
+    pin_errors: list[QuiesceError] = []
     with pin_while_reading(
-        repository, manifest.snapshot_id, "its records are being read", on_pin_failure=lambda _: None
+        repository, manifest.snapshot_id, "its records are being read", on_pin_failure=pin_errors.append
     ):
-        yield _open_database(RecoveryPoint(repository, manifest), manifest.snapshot_id, database)
+        point = RecoveryPoint(repository, manifest, is_pinned=not pin_errors)
+        yield _open_database(point, manifest.snapshot_id, database)
 
 
 def _open_database(point: RecoveryPoint, snapshot: str, database: str) -> OpenedSnapshot:

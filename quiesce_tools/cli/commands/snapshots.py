@@ -7,7 +7,7 @@ from typing import Any
 import click
 import msgspec
 
-from quiesce.client import Retention, Snapshots
+from quiesce.client import Retention, SnapshotRecords, Snapshots
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.text import (
     clock_ms,
@@ -48,6 +48,7 @@ from quiesce_tools.cli.formatting import (
 )
 from quiesce_tools.cli.options import (
     DURATION,
+    LONG_TIMEOUT_S,
     TIMEOUT_S,
     MutatingCommand,
     add_as_of_option,
@@ -97,10 +98,11 @@ snapshots_group.add_command(save_snapshot_command)
 
 
 @snapshots_group.command(name="list")
+@click.option("--readable", is_flag=True, help="Only those whose records you may read. Needs no role for backups.")
 @add_as_of_option
 @add_source_options
 @pass_output
-def list_snapshots(output: Output, as_of: str | None, repository: str, coordinator: str) -> None:
+def list_snapshots(output: Output, readable: bool, as_of: str | None, repository: str, coordinator: str) -> None:
     """List the snapshots, the oldest first.
 
     $ quiesce snapshots list --repository /backups
@@ -112,6 +114,9 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
     if as_of is not None:
         _require_repository_address(repository, "--as-of")
         repository = build_as_of_address(repository, as_of)
+    if readable and not is_repository_address(repository):
+        _list_readable_snapshots(output, repository, coordinator)
+        return
     if (direct_repository := open_repository_if_address(repository)) is not None:
         summaries = summarise_all_snapshots(direct_repository, damages.append)
     else:
@@ -138,6 +143,21 @@ def list_snapshots(output: Output, as_of: str | None, repository: str, coordinat
         output.print_error(damage)
     if damages:
         raise damages[0]
+
+
+def _list_readable_snapshots(output: Output, repository: str, coordinator: str) -> None:
+    with SnapshotRecords(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as records:
+        snapshots = records.list(repository)[::-1]
+    rows = [
+        (snapshot.id, format_time(snapshot.log_position.time_ms), ", ".join(snapshot.databases))
+        for snapshot in snapshots
+    ]
+    entries = [
+        fields_to_json(snapshot, "id", "cluster_id", "cluster_name", "databases", "complete")
+        | {"log_position": fields_to_json(snapshot.log_position, "term", "index", "time_ms")}
+        for snapshot in snapshots
+    ]
+    output.print_table(("id", "taken", "databases"), rows, {"snapshots": entries})
 
 
 def _require_repository_address(repository: str, option: str) -> None:

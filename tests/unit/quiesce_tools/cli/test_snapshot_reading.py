@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quiesce.errors import ExitCode
-from quiesce_core.repository import open_repository
+from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted
+from quiesce.sql.parser import parse_statement
+from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
@@ -96,6 +98,22 @@ def test_console_pins_its_snapshot_while_it_is_open(repository: str) -> None:
     assert list(read_pin_reasons(open_repository(repository), 0)) == ["s2"]
     session.close()
     assert not read_pin_reasons(open_repository(repository), 0)
+
+
+def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
+    repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse_pin(*_: object, **__: object) -> None:
+        raise RepositoryUnusable(repository="copy", detail="it is read-only")
+
+    monkeypatch.setattr(removal, "pin_snapshot", refuse_pin)
+    copy = shutil.copytree(repository, tmp_path / "copy")
+    session = SnapshotSession(SnapshotLocation(str(copy), "", ""), "s1", "shop")
+    for name in ("snapshots", "packs"):
+        shutil.rmtree(copy / name)
+    with pytest.raises(SnapshotDeleted):
+        session.script.execute(parse_statement("SELECT FROM City"))
+    session.close()
 
 
 def test_diff_shows_counts_schema_records_and_fields(repository: str, capsys: pytest.CaptureFixture[str]) -> None:
