@@ -46,7 +46,8 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     name = f"generated{seed}"
     client.create_database(name)
     for statement in ("CREATE CLASS V IF NOT EXISTS", "CREATE CLASS E IF NOT EXISTS", *SCHEMA, *INDEXES):
-        client.command(name, statement)
+        # Only OrientDB takes the number of record clusters.
+        client.command(name, statement.partition(" CLUSTERS ")[0])
     return create_engine_records(
         lambda text: [{"rid": str(record.rid)} for record in client.command(name, text).records], Random(seed)
     )
