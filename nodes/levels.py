@@ -25,6 +25,8 @@ TEMPORARY_IDS_LEVEL = 3
 PUT_LEVEL = 3
 # From this level on, a drop keeps the next ids of its database, and a database can be recovered.
 RECOVERY_LEVEL = 3
+# From this level on, the log may contain the id of the database that a write expects.
+DATABASE_ID_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,

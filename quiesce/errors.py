@@ -370,6 +370,12 @@ class DatabaseExists(NotApplied, status=Status.ALREADY_EXISTS):
     """Database `{database}` already exists. Choose another name, or drop the database first."""
 
 
+class DatabaseReplaced(NotApplied, status=Status.ABORTED):
+    """Database `{database}` was replaced by another one of this name after it was read. Run the statement, script or
+    transaction again. In the console, first select the database again with USE.
+    """
+
+
 class DatabaseImporting(NotApplied, status=Status.FAILED_PRECONDITION):
     """Database `{database}` is being imported. It can be used when the import has finished."""
 

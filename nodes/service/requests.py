@@ -448,6 +448,10 @@ class Proposer:
         """
         self._consensus.check_can_propose()
 
+    def has_level(self, level: int) -> bool:
+        """Return whether all members can apply the commands of a level."""
+        return self._level().level >= level
+
     def check_level(self, command: peer_pb2.Command) -> None:
         """Set the level of a command, and check that the cluster has it.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Executor
 
-from nodes.levels import PUT_LEVEL, TEMPORARY_IDS_LEVEL
+from nodes.levels import DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
 from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
+from nodes.state.writes import check_database_id
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
@@ -66,6 +67,11 @@ class WriteHandler:
     def validate_and_encode(self, request: WriteRequest) -> bytes:
         """Check the session and the operations of a write, but not its index keys. Return its bytes for the log."""
         self._reads.check_session_owner(request)
+        if request.database_id and not self._proposals.has_level(DATABASE_ID_LEVEL):
+            # An older member would stop at the unknown field. So the leader checks it in place of the state machine.
+            if (schema := self._reads.find_schema(request.database)) is not None:
+                check_database_id(request, schema)
+            request.database_id = 0
         encoded = validate_and_encode_write(request)
         # Each temporary id contains these bytes. The search is much faster than the loop over the operations.
         if b":-" in encoded and any(operation.create.temporary_id for operation in request.operations):

@@ -24,6 +24,7 @@ from quiesce.errors import (
     BatchTooLarge,
     DatabaseImporting,
     DatabaseNotImporting,
+    DatabaseReplaced,
     DuplicateKey,
     InvalidDocument,
     InvalidRequest,
@@ -81,8 +82,9 @@ def apply_write_request(
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
-            DatabaseImporting, DatabaseNotImporting, BatchTooLarge, RecordTooLarge, EngineCluster.
+            DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster.
     """
+    check_database_id(request, schema)
     writer = _WriteApplier(write_set, schema, log_index, response, level)
     if not writer.try_native_creates(request, encoded):
         writer.assign_final_ids(request)
@@ -98,6 +100,12 @@ def apply_write_request(
                     )
             writer.indexes.apply_to(write_set)
     write_set.commit()
+
+
+def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:
+    """Raise DatabaseReplaced if a write expects another database than the one that has the name now."""
+    if request.database_id not in (0, schema.id):
+        raise DatabaseReplaced(database=schema.name)
 
 
 class _WriteApplier:

@@ -247,7 +247,7 @@ class AsyncClient:
         )
 
     async def write(
-        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
+        self, database: str, operations: Sequence[Operation], *, database_id: int = 0, timeout_s: float | None = None
     ) -> WriteResult:
         """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
 
@@ -257,6 +257,8 @@ class AsyncClient:
         Args:
             database: the name of the database.
             operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
+            database_id: the `id` of the database whose records were read. If another database has the name now, the
+                write fails with DatabaseReplaced (default: any database of this name).
             timeout_s: seconds for the whole call (default: the client's timeout).
 
         Returns:
@@ -268,8 +270,9 @@ class AsyncClient:
         """
         operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
         check_batch(operations)
+        database = arguments.check_database_name(database)
         return WriteResult.from_proto(
-            await self._writes.write(arguments.check_database_name(database), operations, timeout_s)
+            await self._writes.write(database, operations, timeout_s, database_id=database_id)
         )
 
     async def change(

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
-from quiesce.errors import Overloaded, QuiesceError, ViewClosed
+from quiesce.errors import DatabaseReplaced, InvalidRequest, Overloaded, QuiesceError, ViewClosed
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.sql.catalog import Catalog
@@ -61,7 +61,7 @@ class CoroutineRunner(Protocol):
 class StatementClient(Protocol):
     """The part of AsyncClient that a statement uses."""
 
-    async def write(self, database: str, operations: Sequence[Operation]) -> WriteResult:
+    async def write(self, database: str, operations: Sequence[Operation], *, database_id: int = 0) -> WriteResult:
         """Apply operations as one transaction."""
 
     async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
@@ -165,7 +165,10 @@ class StatementThread:
             raise
 
     def _interrupt_step(self) -> None:
-        """End a step that still runs. A short query can compute for years on records that it has already read."""
+        """End a step that still runs. A short query can compute for years on records that it has already read.
+
+        A flag that the evaluator checks would miss the loops inside one operator, the parser, and each sort.
+        """
         with self._lock:
             if self._thread_id is not None:
                 # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
@@ -214,7 +217,11 @@ def _fetch_row_batch(rows: Iterator[Row]) -> list[Row]:
 
 
 class ClientDatabase:
-    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`)."""
+    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`).
+
+    It stays with the database that its first view has found. If another database gets the name, later views and writes
+    raise DatabaseReplaced, because the record ids and versions that were read mean nothing there.
+    """
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
         self._client = client
@@ -231,6 +238,7 @@ class ClientDatabase:
         node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
         self._open_views.add(node_view)
         try:
+            self._check_database_id(node_view.database)
             view = ClientView(node_view, self._loop)
             self._catalog = view.catalog
             yield view
@@ -239,9 +247,9 @@ class ClientDatabase:
             self._view_error = node_view.end_error or self._view_error
             self._loop.start(node_view.close())
 
-    def fetch_database_id(self) -> int:
-        """Return the id of the database that has the name now."""
-        return self._loop.run(self._client.database(self._name)).id
+    def _check_database_id(self, database: Database) -> None:
+        if self._catalog.database.id not in (0, database.id):
+            raise DatabaseReplaced(database=self._name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error."""
@@ -249,9 +257,18 @@ class ClientDatabase:
 
     def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
-        return send_record_writes(
-            lambda operations: self._loop.run(self._client.write(self._name, operations)), writes, self._catalog
-        )
+        try:
+            return self._send_writes(writes, self._catalog.database.id)
+        except InvalidRequest:
+            # A leader of version 0.2.0 refuses the unknown field, so the client checks. Other causes fail again.
+            self._check_database_id(self._loop.run(self._client.database(self._name)))
+        return self._send_writes(writes, 0)
+
+    def _send_writes(self, writes: Sequence[RecordWrite], database_id: int) -> Sequence[tuple[RID, int]]:
+        def send(operations: Sequence[Operation]) -> WriteResult:
+            return self._loop.run(self._client.write(self._name, operations, database_id=database_id))
+
+        return send_record_writes(send, writes, self._catalog)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""

@@ -27,7 +27,7 @@ class Transaction:
 
     The commit raises StaleVersion or UnknownRecord if another client has changed or deleted one of the changed records.
     Nothing was applied then, so run the block again. Unique keys and constraints are checked at the commit, too. After
-    OutcomeUnknown, all changes were applied, or none.
+    OutcomeUnknown, all changes were applied, or none. It raises DatabaseReplaced if another database has got the name.
 
     All methods and the commit raise TransactionAborted if the view has ended: its node has failed or stopped, or has
     had no read for a minute.

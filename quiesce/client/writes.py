@@ -28,6 +28,7 @@ from quiesce.errors import (
     ConstraintViolated,
     DatabaseImporting,
     DatabaseNotImporting,
+    DatabaseReplaced,
     DuplicateKey,
     EarlierWriteOpen,
     EngineCluster,
@@ -106,9 +107,9 @@ SETTLE_TIME_FRACTION = 0.2
 
 # The errors with which the log can refuse a write. Any other answer to a settling request is about that request itself.
 STORED_ERRORS = (
-    BatchTooLarge, ConstraintViolated, DatabaseImporting, DatabaseNotImporting, DuplicateKey, EngineCluster,
-    IndexNotBuilt, IndexNotMaintained, InvalidDocument, InvalidRequest, PositionTaken, RecordTooLarge, StaleVersion,
-    UnexpectedFault, UnknownClass, UnknownDatabase, UnknownIndex, UnknownRecord, UnknownRecordCluster,
+    BatchTooLarge, ConstraintViolated, DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, DuplicateKey,
+    EngineCluster, IndexNotBuilt, IndexNotMaintained, InvalidDocument, InvalidRequest, PositionTaken, RecordTooLarge,
+    StaleVersion, UnexpectedFault, UnknownClass, UnknownDatabase, UnknownIndex, UnknownRecord, UnknownRecordCluster,
 )  # fmt: skip
 
 
@@ -158,11 +159,15 @@ class SessionWriter:
         self._settle_error: QuiesceError | None = None
         self._closed = False
 
-    async def write(self, database: str, operations: Iterable[Operation], timeout_s: float | None) -> WriteResponse:
+    async def write(
+        self, database: str, operations: Iterable[Operation], timeout_s: float | None, *, database_id: int = 0
+    ) -> WriteResponse:
         """Apply a transaction. AsyncClient.write describes arguments and errors."""
         call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
         await self.wait_until_settled(call_attempts)
-        request = WriteRequest(database=database, operations=operations)
+        request = arguments.build_message(
+            WriteRequest, database_id=database_id, database=database, operations=operations
+        )
         while True:
             session = await self._wait_for_session_slot(call_attempts)
             try:

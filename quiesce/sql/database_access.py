@@ -45,7 +45,7 @@ class DatabaseView(Protocol):
 
 
 class DatabaseAccess(Protocol):
-    """The database of a statement."""
+    """The database of a statement or script. If another one gets its name, views and writes raise DatabaseReplaced."""
 
     def open_view(self) -> AbstractContextManager[DatabaseView]:
         """Open the current state for reading. It contains all earlier writes."""
@@ -55,9 +55,6 @@ class DatabaseAccess(Protocol):
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none, and return the new definition."""
-
-    def fetch_database_id(self) -> int:
-        """Return the id of the database that has the name now."""
 
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether a view has ended with this error, for example because its node has failed.

@@ -126,10 +126,6 @@ class PointView:
         """Raise SnapshotReadOnly."""
         raise SnapshotReadOnly(database=self.catalog.name)
 
-    def fetch_database_id(self) -> int:
-        """Return the id that the database had at the recovery point."""
-        return self.catalog.database.id
-
     def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
         """Return False, because the state never ends."""
         return False

@@ -153,7 +153,7 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Command
         raise StatementNotSupported(what="A command of the console in this script", instead=": use `quiesce console`")
     committed: list[CommandResult] = []
     result = CommandResult()
-    with contextlib.closing(ScriptSession(database, replays_after_failure=True)) as session:
+    with contextlib.closing(ScriptSession(database, interactive=False)) as session:
         for step in steps:
             with wrap_errors_after_change("The database was changed", happened=bool(committed)):
                 result = session.execute(step)
@@ -187,13 +187,13 @@ class ScriptSession:
 
     Args:
         database: the database of the statements.
-        replays_after_failure: run a transaction again if the node of its view fails. This is only right if no person
-            or program has decided anything by the results of its statements.
+        interactive: a person or a program sees the result of each statement, and decides on the next one. Then a
+            transaction ends with its view. Otherwise it runs again on a new view.
     """
 
-    def __init__(self, database: DatabaseAccess, *, replays_after_failure: bool = False) -> None:
+    def __init__(self, database: DatabaseAccess, *, interactive: bool = True) -> None:
         self._database = database
-        self._replays_after_failure = replays_after_failure
+        self._interactive = interactive
         self._variables = VariableStore({})
         self._transaction: _OpenTransaction | None = None
         # The ids of the records that the last commit has created, by their temporary ids.
@@ -203,6 +203,11 @@ class ScriptSession:
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
         return self._transaction is not None
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a variable or an open transaction keeps results of earlier statements."""
+        return self.in_transaction or bool(self._variables.by_name)
 
     def close(self) -> None:
         """Roll the open transaction back, if there is one."""
@@ -248,9 +253,9 @@ class ScriptSession:
         self, action: Callable[[_OpenTransaction], CommandResult], *, replay: bool = False
     ) -> CommandResult:
         """Call `action` with the open transaction. With `replay`, first run its steps again on a new view."""
-        for _ in range(MAX_ATTEMPTS if self._replays_after_failure else 1):
+        for _ in range(1 if self._interactive else MAX_ATTEMPTS):
             transaction = self._get_transaction()
-            if transaction.view_error is not None and not self._replays_after_failure:
+            if transaction.view_error is not None and self._interactive:
                 break
             try:
                 return action(self._replay(transaction) if replay or transaction.view_error else transaction)
@@ -300,10 +305,9 @@ class ScriptSession:
 
     def _commit_once(self, transaction: _OpenTransaction) -> CommandResult:
         staged = transaction.staged
-        if not self._replays_after_failure:
+        if self._interactive:
             # A transaction that was left open must not commit at any later time.
             staged.check_view_open()
-            staged.check_database_unreplaced()
         has_written = staged.commit()
         self.final_ids = staged.final_ids
         variables = self._variables.by_name

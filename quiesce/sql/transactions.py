@@ -22,7 +22,6 @@ from quiesce.errors import (
     InvalidTransaction,
     QuiesceError,
     StatementNotSupported,
-    TransactionAborted,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, Record, RecordKind, encode_key
@@ -99,18 +98,6 @@ class StagedTransaction:
         """Raise the error with which the view has ended, if it has."""
         self._view.get([RID(0, 0)])
 
-    def check_database_unreplaced(self) -> None:
-        """Check that the name still belongs to the database of the view. In another one, versions prove nothing.
-
-        Raises:
-            TransactionAborted: the database was dropped and created again, or replaced by an import or a recovery.
-        """
-        if not self._changes.records:
-            return
-        catalog = self._view.catalog
-        if self._database.fetch_database_id() != catalog.database.id:
-            raise TransactionAborted(cause=f"database `{catalog.name}` was replaced by another one of this name")
-
     # --- DatabaseAccess
 
     @contextlib.contextmanager
@@ -143,10 +130,6 @@ class StagedTransaction:
         """Refuse the changes."""
         raise build_schema_statement_error()
 
-    def fetch_database_id(self) -> int:
-        """Return the id of the database in the view."""
-        return self._view.catalog.database.id
-
     def is_view_lost(self, error: QuiesceError) -> bool:
         """Return whether the view of the transaction has ended with this error."""
         return self._database.is_view_lost(error)
@@ -158,7 +141,7 @@ class StagedTransaction:
 
         Raises:
             StaleVersion, UnknownRecord: another client has changed or deleted one of the changed records.
-            DuplicateKey, ConstraintViolated, ...: nothing was changed.
+            DatabaseReplaced, DuplicateKey, ConstraintViolated, ...: nothing was changed.
             OutcomeUnknown: all changes may have been applied, or none.
         """
         records = self._changes.records

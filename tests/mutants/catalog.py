@@ -737,9 +737,16 @@ self._working.sessions._sessions = sessions._sessions
     Mutant(
         "transaction-commits-to-replaced-database",
         breaks="P1: a transaction overwrites the records of another database that has got the same name",
-        kill="pytest tests/unit/quiesce/sql/test_transactions.py",
-        where="quiesce.sql.scripts:ScriptSession._commit_once",
-        changes={"staged.check_database_unreplaced()": "None"},
+        kill="pytest tests/unit/quiesce/client/test_statements.py -k replaced",
+        where="quiesce.client.statements:ClientDatabase.write_records",
+        changes={"self._catalog.database.id": "0"},
+    ),
+    Mutant(
+        "node-ignores-database-id",
+        breaks="P1: a write is applied to a database that has replaced the one that the client has read",
+        kill="pytest tests/unit/nodes/state/test_writes.py -k another_database",
+        where="nodes.state.writes:apply_write_request",
+        changes={"check_database_id(request, schema)": "None"},
     ),
     Mutant(
         "changed-record-is-not-matched-again",

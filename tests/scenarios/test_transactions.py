@@ -12,10 +12,12 @@ import pytest
 
 from quiesce import AsyncClient, Client
 from quiesce.client import WriteResult
-from quiesce.errors import InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
+from quiesce.errors import DatabaseReplaced, InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
+from quiesce.sql.parser import parse_statement
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.record_pb2 import Operation
+from quiesce_tools.cli.console.session import ConsoleSession
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
 
@@ -64,6 +66,37 @@ def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client
     with pytest.raises(QuiesceError, match="Nothing"):
         delete_all("UPDATE Nothing SET seen = true")
     assert (count_records(client, "V"), count_records(client, "E")) == (2, 1)
+
+
+def test_a_transaction_does_not_commit_to_another_database_of_its_name(client: Client) -> None:
+    def overwrite_after_replacement() -> None:
+        with client.transaction("graph") as tx:
+            tx.command("UPDATE V SET name = 'overwritten'")
+            client.drop_database("graph")
+            client.create_database("graph")
+            # It has the id and the version of the record that the transaction has read.
+            client.command("graph", "CREATE VERTEX SET name = 'new'")
+
+    client.command("graph", "CREATE VERTEX SET name = 'old'")
+    with pytest.raises(DatabaseReplaced):
+        overwrite_after_replacement()
+    assert [row["name"] for row in client.query("graph", "SELECT FROM V")] == ["new"]
+
+
+def test_the_console_follows_the_name_unless_it_has_variables(cluster: Cluster, client: Client) -> None:
+    console = ConsoleSession(client, cluster.addresses, "", database="graph")
+
+    def run_and_replace_database(text: str) -> None:
+        console.script.execute(parse_statement(text))
+        client.drop_database("graph")
+        client.create_database("graph")
+
+    run_and_replace_database("CREATE VERTEX")
+    run_and_replace_database("LET a = CREATE VERTEX")
+    with pytest.raises(DatabaseReplaced):
+        run_and_replace_database("DELETE VERTEX $a")
+    console.use_database("graph")
+    run_and_replace_database("CREATE VERTEX")
 
 
 async def test_an_asynchronous_block_commits_unless_it_is_cancelled(cluster: Cluster, client: Client) -> None:
@@ -138,4 +171,24 @@ def test_a_transaction_does_not_outlive_its_view(tmp_path: Path) -> None:
 
         with pytest.raises(TransactionAborted):
             insert_during_restart()
+        assert count_records(client, "V") == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("next_statement", [None, "UPDATE V SET n = 2"])
+def test_a_transaction_whose_view_has_expired_writes_nothing(tmp_path: Path, next_statement: str | None) -> None:
+    options = {"scan_stall": "1s", "max_scans": "1"}
+    with Cluster(tmp_path, size=1, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
+        client.create_database("graph")
+
+        def insert_and_wait() -> None:
+            with client.transaction("graph") as tx:
+                tx.command("CREATE VERTEX SET n = 1")
+                # The node admits this query after the view of the transaction has ended.
+                count_records(client, "V")
+                if next_statement:
+                    tx.command(next_statement)
+
+        with pytest.raises(TransactionAborted):
+            insert_and_wait()
         assert count_records(client, "V") == 0

@@ -149,12 +149,13 @@ class Interpreter:
                 assert_never(statement)
 
     def _run_control_statement(self, statement: ControlStatement) -> None:
-        result = self._session.script.execute(statement)
+        script = self._session.script
+        result = script.execute(statement)
         match statement:
             case Begin():
                 self._output.print_result({"transaction": "open"}, "Transaction is running.")
             case Commit():
-                final_ids = {str(rid): str(final_id) for rid, final_id in self._session.script.final_ids.items()}
+                final_ids = {str(rid): str(final_id) for rid, final_id in script.final_ids.items()}
                 lines = [
                     f"{rid} is now {final_id}." for rid, final_id in islice(final_ids.items(), _MAX_LISTED_RECORDS)
                 ]

@@ -61,7 +61,8 @@ class ConsoleSession:
     @property
     def script(self) -> ScriptSession:
         """The variables and the transaction in the open database. Raises NoDatabaseChosen."""
-        if self._script is None:
+        # A script session stays with one database. A new one finds the database that has the name now.
+        if self._script is None or not self._script.has_state:
             self._script = self._open_script_session()
         return self._script
 

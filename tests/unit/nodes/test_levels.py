@@ -14,7 +14,7 @@ from nodes.service.requests import Proposer
 from nodes.service.writes import WriteHandler
 from nodes.store import metadata
 from nodes.store.metadata import STORE_FORMAT
-from quiesce.errors import InvalidRequest, LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
+from quiesce.errors import DatabaseReplaced, InvalidRequest, LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
 from quiesce.records import RID, create
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, UndrainRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
@@ -154,6 +154,19 @@ async def test_joining_node_redirects_to_leader_before_level_check() -> None:
     proposals = Proposer(log, Clock(), lambda: ClusterLevel(level=1))  # type: ignore[arg-type]
     with pytest.raises(NotLeader):
         await proposals.propose(timeout_s=1, append_audit_entries={})
+
+
+@pytest.mark.parametrize(("level", "logged_id"), [(2, 0), (3, 7)])
+def test_the_database_id_gets_into_the_log_from_level_3(level: int, logged_id: int) -> None:
+    schema = SimpleNamespace(id=7, name="d")
+    reads: Any = SimpleNamespace(check_session_owner=lambda _: None, find_schema=lambda _: schema)
+    writes = WriteHandler(reads, reads, Proposer(reads, reads, lambda: ClusterLevel(level=level)), reads)
+    request = WriteRequest(database="d", database_id=7, operations=[create({}, class_name="A")])
+    assert WriteRequest.FromString(writes.validate_and_encode(request)).database_id == logged_id
+    if not logged_id:
+        request.database_id = 6
+        with pytest.raises(DatabaseReplaced):
+            writes.validate_and_encode(request)
 
 
 def test_a_write_with_a_temporary_id_needs_level_3() -> None:

@@ -113,6 +113,13 @@ def test_a_request_without_operations_settles_a_number(replica: Replica) -> None
     assert len(replica.read_bodies(6)) == 2
 
 
+def test_retry_after_the_level_has_risen_is_the_same_request(replica: Replica) -> None:
+    """Below level 3, the leader removes `database_id`."""
+    session, ada = open_session(replica), create("Person", name="Ada")
+    first = replica.apply_ok(write(ada, session_id=session, sequence=1))
+    assert replica.apply_ok(write(ada, session_id=session, sequence=1, database_id=1)) == first
+
+
 def test_outcome_without_digest_is_returned(replica: Replica) -> None:
     session = open_session(replica)
     ada = write(create("Person", name="Ada"), session_id=session, sequence=1)

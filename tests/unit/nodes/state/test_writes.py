@@ -105,6 +105,12 @@ def test_a_temporary_id_names_one_record(people: Replica) -> None:
     assert (outcome.failure.reason, people.read_bodies(PERSON)) == ("INVALID_REQUEST", [])
 
 
+@pytest.mark.parametrize("class_name", ["Person", "V"], ids=["indexed", "native"])
+def test_a_write_for_another_database_of_the_name_is_refused(people: Replica, class_name: str) -> None:
+    assert people.apply_refused(write(create(class_name), database_id=2))[0] == "DATABASE_REPLACED"
+    people.apply_ok(write(create(class_name), database_id=1))
+
+
 def test_positions_are_never_used_again(people: Replica) -> None:
     people.write(create("Person", name="Ada"))
     people.write(delete(PERSON, 0))

@@ -8,7 +8,8 @@ from typing import Any
 
 import grpc.aio
 
-from quiesce.errors import NotLeader, Overloaded, QuiesceError, SessionExpired, WrongCluster
+from nodes.state.writes import check_database_id
+from quiesce.errors import InvalidRequest, NotLeader, Overloaded, QuiesceError, SessionExpired, WrongCluster
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.database_schema import DatabaseSchema
@@ -63,10 +64,14 @@ class FakeCluster:
             self.index += 1
             # A request without operations only uses the number up.
             if request.operations:
+                check_database_id(request, self.schema)
                 self.applied.append((request.session_id, request.sequence))
             written = [record_pb2.Record(version=1) for _ in request.operations]
             session[request.sequence] = record_pb2.WriteResponse(index=self.index, written=written)
         return session[request.sequence]
+
+    async def replace_database(self) -> None:
+        self.schema = DatabaseSchema(build_new_database("d", self.schema.id + 1, importing=False).message)
 
     def alter(self, changes: Sequence[database_pb2.SchemaChange]) -> database_pb2.Database:
         changed = change_schema(self.schema.message, changes, next_cluster=self.ids[0], next_index=self.ids[1])
@@ -85,7 +90,7 @@ class FakeNode:
         self.after: dict[str, list[Fault]] = {}
         self.serving = node_pb2.SERVING_STATE_SERVING
         self.batches = 3
-        # Whether the node does not know `Combine`, and how many of the next answers `Combine` leaves out.
+        # Whether the node knows neither `Combine` nor `database_id`, and how many answers `Combine` leaves out next.
         self.older = False
         self.dropped = 0
         # Views that are open, and how many there may be.
@@ -178,6 +183,8 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def Write(self, request: record_pb2.WriteRequest, context: Any) -> record_pb2.WriteResponse:  # noqa: N802
         def work() -> record_pb2.WriteResponse:
             self._node.lead()
+            if self._node.older and request.database_id:
+                raise InvalidRequest(detail="WriteRequest has an unknown field")
             return self._node.cluster.write(request)
 
         silent = self._node.cluster.silent if request.operations else ""
@@ -243,7 +250,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
         if self._node.views == self._node.max_views:
             raise Overloaded(node_id=self._node.node_id, waiting=self._node.views, retry_ms=10)
         classes = [database_pb2.ClassDefinition(name="P", cluster_ids=[9], default_cluster_id=9)]
-        database = database_pb2.Database(name=request.database, classes=classes)
+        database = database_pb2.Database(name=request.database, id=self._node.cluster.schema.id, classes=classes)
         self._node.views += 1
         try:
             yield record_pb2.OpenViewResponse(index=41, view=self._node.node_id, database=database)

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.client import AsyncClient, Client, statements
 from quiesce.client.statements import StatementThread
-from quiesce.errors import InvalidRequest, OutOfService, Overloaded
+from quiesce.errors import DatabaseReplaced, InvalidRequest, OutOfService, Overloaded
 from tests.unit.quiesce.client.fake_node import FakeCluster, hang, refuse
 from tests.waiting import until
 
@@ -117,6 +117,28 @@ async def test_the_blocking_client_runs_the_same_statements(cluster: FakeCluster
 
     await asyncio.to_thread(use)
     await wait_until_views_closed(cluster)
+
+
+@pytest.mark.parametrize("older", [False, True])
+@pytest.mark.parametrize("script", ["INSERT INTO P SET a = 1", "BEGIN; INSERT INTO P SET a = 1; COMMIT RETRY 2"])
+async def test_write_is_refused_if_the_database_was_replaced_after_its_view(
+    cluster: FakeCluster, client: AsyncClient, script: str, older: bool
+) -> None:
+    leader = cluster.nodes[0]
+    leader.older = older
+    leader.before["Write"] = [cluster.replace_database]
+    with pytest.raises(DatabaseReplaced):
+        await client.command("d", script)
+    assert not cluster.applied
+    assert (await client.command("d", script)).count == len(cluster.applied) == 1
+
+
+async def test_script_does_not_continue_in_a_replaced_database(cluster: FakeCluster, client: AsyncClient) -> None:
+    for node in cluster.nodes:
+        node.after["Get"] = [cluster.replace_database]
+    with pytest.raises(DatabaseReplaced):
+        await client.command("d", "LET a = SELECT FROM #9:1; INSERT INTO P SET friend = $a[0]")
+    assert not cluster.applied
 
 
 async def test_cancelled_statement_that_only_computes_frees_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,9 +60,6 @@ class MemoryDatabase:
     def open_view(self) -> Iterator[MemoryView]:
         yield MemoryView(self)
 
-    def fetch_database_id(self) -> int:
-        return self.message.id
-
     def is_view_lost(self, error: QuiesceError) -> bool:
         return False
 

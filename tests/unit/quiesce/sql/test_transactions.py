@@ -370,15 +370,6 @@ def test_retry_does_not_see_the_changes_of_the_failed_run(bank: FailingDatabase)
     assert read_balances(bank) == [90, 100]
 
 
-def test_open_transaction_does_not_commit_to_another_database_of_its_name(bank: FailingDatabase) -> None:
-    session = ScriptSession(bank)
-    execute(session, "begin; update Account set balance = 0")
-    bank.message.id += 1
-    with pytest.raises(TransactionAborted, match="replaced"):
-        execute(session, "commit")
-    assert read_balances(bank) == [100, 100]
-
-
 @pytest.mark.parametrize(
     "text",
     [
