@@ -13,7 +13,7 @@ from quiesce.client import AsyncClient
 from quiesce.records import RID
 from quiesce_core.orientdb import import_database
 from tests.interop.engine import OrientDbEngine
-from tests.interop.sql_generator import INDEXES, SCHEMA, SqlGenerator
+from tests.interop.sql_generator import SCHEMA, SqlGenerator
 from tests.scenarios.cluster import Cluster
 
 RECORD_COUNT = 12
@@ -33,7 +33,7 @@ def create_engine_records(run: Callable[[str], list[dict[str, Any]]], random: Ra
 
 
 def load_databases(engine: OrientDbEngine, cluster: Cluster, directory: Path, name: str, seed: int) -> list[RID]:
-    """Fill the engine's empty database `name`, and copy it to Quiesce as `name` and, with indexes, as `name_indexed`.
+    """Fill the engine's empty database `name`, and copy it to Quiesce under this name.
 
     Return the ids of the records of T. The engine has no indexes, because they change its answers.
     """
@@ -43,12 +43,9 @@ def load_databases(engine: OrientDbEngine, cluster: Cluster, directory: Path, na
     export = directory / f"{name}.json.gz"
     engine.export_file(name, export)
 
-    async def import_copies() -> None:
+    async def import_copy() -> None:
         async with AsyncClient(cluster.addresses, timeout_s=60) as client:
-            for copy in (name, f"{name}_indexed"):
-                await import_database(client, export, copy)
-            for statement in INDEXES:
-                await client.command(f"{name}_indexed", statement)
+            await import_database(client, export, name)
 
-    asyncio.run(import_copies())
+    asyncio.run(import_copy())
     return rids

@@ -1,6 +1,8 @@
 """Generated queries give the rows of the real engine, a documented difference or an error. Indexes change nothing.
 
 `QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
+
+Each query runs on a node, with indexes. The run without indexes reads a copy in memory, to save time.
 """
 
 from __future__ import annotations
@@ -16,13 +18,15 @@ from typing import Any
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.sql.execution import run_query
 from quiesce.sql.parser import parse_statement
 from tests.interop.engine import EngineFailed, OrientDbEngine
 from tests.interop.sql_differences import RunSelect, find_known_differences
-from tests.interop.sql_generator import SqlGenerator
+from tests.interop.sql_generator import INDEXES, SqlGenerator
 from tests.interop.sql_pair import load_databases
 from tests.interop.sql_rows import format_engine_row, format_row
 from tests.scenarios.cluster import Cluster
+from tests.unit.quiesce.sql.memory_database import MemoryDatabase
 
 QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
@@ -58,7 +62,12 @@ def compare_queries(
     """Yield the verdict on each query of a seed, with the details."""
     with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
         generator = SqlGenerator(Random(seed), load_databases(engine, cluster, directory, name, seed))
-        run_select, run_indexed = partial(client.query, name), partial(client.query, f"{name}_indexed")
+        memory = MemoryDatabase()
+        memory.message = client.database(name)
+        memory.load_records({record.rid: record for record in client.scan(name)})
+        for statement in INDEXES:
+            client.command(name, statement)
+        run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
         for _ in range(count):
             text = generator.query()
             try:
