@@ -13,9 +13,8 @@ from quiesce.errors import InvalidRequest, InvalidTransaction
 from quiesce.records import RID
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.rows import Row
-from quiesce.sql.script_statements import Begin, Commit, Let
 from quiesce.sql.scripts import ScriptSession
-from quiesce.sql.syntax import Select
+from quiesce.sql.syntax import Begin, Commit, Let, Select
 
 Result = TypeVar("Result")
 

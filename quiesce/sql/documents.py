@@ -134,7 +134,7 @@ class _DocumentEditor:
         self._converter = PropertyConverter(context)
 
     def _evaluate(self, expression: Expression) -> Any:
-        return self._context.links.count_value(compile_expression(expression, self._context)(self._row))
+        return self._context.meter.count_value(compile_expression(expression, self._context)(self._row))
 
     def evaluate_content(self, content: Expression) -> dict[str, Any]:
         """Return the fields of CONTENT or MERGE, with the types of their properties."""

@@ -32,7 +32,7 @@ from quiesce.sql.operators import (
     is_between,
     negate_number,
 )
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
@@ -72,6 +72,7 @@ class EvaluationContext:
     """The inputs of expressions besides the row: linked records, the schema, and the rows of subqueries."""
 
     links: LinkCache
+    meter: SizeMeter
     catalog: Catalog
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
     # The time of the statement, in milliseconds since 1970.
@@ -84,7 +85,7 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     Raises:
         StatementNotSupported: the expression uses an unknown function, method or variable. The error names it.
     """
-    count_value = context.links.count_value
+    count_value = context.meter.count_value
     match expression:
         case Literal(value):
             constant = localize_times(value, context.catalog.time_zone)
@@ -162,7 +163,7 @@ def _compile_map(entries: tuple[tuple[str, Expression], ...], context: Evaluatio
     map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
     ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
     evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
-    return lambda row: map_type((key, context.links.count_value(evaluate(row))) for key, evaluate in evaluators)
+    return lambda row: map_type((key, context.meter.count_value(evaluate(row))) for key, evaluate in evaluators)
 
 
 def _compile_field(name: str) -> Evaluator:
@@ -183,7 +184,7 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     if is_collection(value):
         items = list_items(value)
         context.links.get_all(item for item in items if isinstance(item, RID))
-        return [context.links.count_value(get_member(item, name, context)) for item in items]
+        return [context.meter.count_value(get_member(item, name, context)) for item in items]
     return None
 
 
@@ -246,7 +247,7 @@ def _compile_call(
 
         return follow_edges
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
-    call, count_value = function.call, context.links.count_value
+    call, count_value = function.call, context.meter.count_value
     if function.takes_now:
         call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
     return lambda row: count_value(

@@ -28,9 +28,8 @@ from quiesce.sql.conversion import (
     to_java_text,
     to_text,
 )
-from quiesce.sql.link_cache import check_computed_size
 from quiesce.sql.operators import apply_arithmetic, compute_average
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import Row, check_computed_size
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
 from quiesce.sql.times import format_time_pattern, load_time_zone, localize_times, parse_time_pattern
 from quiesce.sql.values import ORDER_KEYS, compare_values, get_wider_type, is_multi_value, list_values

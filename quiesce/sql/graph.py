@@ -15,9 +15,9 @@ from quiesce.errors import UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection
-from quiesce.sql.link_cache import ITEM_BYTES, Fetch, LinkCache, check_computed_size, fetch_records
+from quiesce.sql.link_cache import Fetch, LinkCache, fetch_records
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import RecordRow
+from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
 from quiesce.unicode import to_lower_case
 
 GraphFunction = Callable[[Any, Sequence[str], LinkCache, Catalog], Any]

@@ -9,7 +9,7 @@ from typing import TypeVar
 from quiesce.errors import AnswerTooLarge, StatementTooLarge
 from quiesce.limits import GET_IDS
 from quiesce.records import RID, Record
-from quiesce.sql.rows import RecordRow
+from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -18,21 +18,6 @@ Fetch = Callable[[Sequence[RID]], Iterable[Record]]
 
 # Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
 CACHE_BYTES = 32 << 20
-# Maximum size of all values that the expressions compute for one row. A short statement can double a value many times.
-COMPUTED_BYTES = 64 << 20
-# A reference to an item of a collection.
-ITEM_BYTES = 8
-# Levels of collections in a computed value. No record has more.
-_MAX_VALUE_DEPTH = 200
-_CONTAINERS = (list, set, dict)
-
-
-def check_computed_size(size_bytes: int) -> None:
-    """Check the size of the values that are computed for one row. Raises StatementTooLarge."""
-    if size_bytes > COMPUTED_BYTES:
-        raise StatementTooLarge(
-            limit=COMPUTED_BYTES >> 20, unit="MiB", purpose="the values of one row", remedy="compute smaller values"
-        )
 
 
 class LinkCacheMiss(Exception):
@@ -40,36 +25,19 @@ class LinkCacheMiss(Exception):
 
 
 class LinkCache:
-    """A cache of linked records. It runs the computation of each row, and limits its memory."""
+    """A cache of linked records. It runs the computation of each row again until all of its links are cached.
 
-    def __init__(self, fetch: Fetch, zone: tzinfo = UTC, *, cache_bytes: int = CACHE_BYTES) -> None:
+    `meter` starts at 0 for each run. The results that wait for an earlier row have the limit of one row.
+    """
+
+    def __init__(self, fetch: Fetch, meter: SizeMeter, zone: tzinfo = UTC, *, cache_bytes: int = CACHE_BYTES) -> None:
         self._fetch = fetch
+        self._meter = meter
         self._zone = zone
         self._cache_bytes = cache_bytes
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}
         self._size_bytes = 0
-        # The size of the values that `count_value` has seen for the current row.
-        self.computed_bytes = 0
-
-    def count_value(self, value: Result, depth: int = 0) -> Result:
-        """Add the size of a value to that of the current row, and return the value. Shared parts count each time.
-
-        Raises:
-            StatementTooLarge: the values of the row are too large, or nested too deeply.
-        """
-        if isinstance(value, str | bytes):
-            self.computed_bytes += len(value)
-        elif isinstance(value, _CONTAINERS):
-            if depth > _MAX_VALUE_DEPTH:
-                raise StatementTooLarge(limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less")
-            self.computed_bytes += ITEM_BYTES * len(value)
-            for item in (*value, *value.values()) if isinstance(value, dict) else value:
-                self.count_value(item, depth + 1)
-        else:
-            return value
-        check_computed_size(self.computed_bytes)
-        return value
 
     def get(self, rid: RID) -> RecordRow | None:
         """Return a record from the cache, or None if the record does not exist.
@@ -101,7 +69,7 @@ class LinkCache:
     ) -> Iterator[tuple[Item, Result]]:
         """Yield each item with its result, in order. Linked records are fetched as needed.
 
-        After each result, `computed_bytes` is the size of its values.
+        After each result, the meter has the size of its values.
 
         Args:
             batches: the items, in batches that fit into memory.
@@ -130,16 +98,16 @@ class LinkCache:
                     continue
                 if index > done and results_bytes > COMPUTED_BYTES:
                     break
-                self.computed_bytes = 0
+                self._meter.computed_bytes = 0
                 try:
-                    results[index] = compute(batch[index]), self.computed_bytes
-                    results_bytes += self.computed_bytes
+                    results[index] = compute(batch[index]), self._meter.computed_bytes
+                    results_bytes += self._meter.computed_bytes
                 except LinkCacheMiss:
                     if len(self._missing_rids) >= GET_IDS:
                         break
             while done in results:
-                result, self.computed_bytes = results.pop(done)
-                results_bytes -= self.computed_bytes
+                result, self._meter.computed_bytes = results.pop(done)
+                results_bytes -= self._meter.computed_bytes
                 yield batch[done], result
                 done += 1
                 single_item = False

@@ -16,8 +16,7 @@ from quiesce.errors import InvalidStatement, QuiesceError, StatementNotSupported
 from quiesce.sql.console_statements import ConsoleStatement
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.schema_statements import SchemaStatement
-from quiesce.sql.script_statements import ControlStatement
-from quiesce.sql.syntax import Explain, RecordStatement, Select
+from quiesce.sql.syntax import ControlStatement, Explain, RecordStatement, Select
 from quiesce.sql.syntax_builder import SyntaxBuilder, build_syntax_tree
 
 Statement: TypeAlias = Select | Explain | RecordStatement | ControlStatement | SchemaStatement | ConsoleStatement

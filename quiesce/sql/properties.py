@@ -25,7 +25,7 @@ from quiesce.sql.conversion import (
 from quiesce.sql.evaluation import EvaluationContext, compile_expression
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
-from quiesce.sql.rows import ComputedRow
+from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import Expression, Field, Literal, Select, Subquery, walk_expression
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import PropertyDefinition
@@ -185,8 +185,11 @@ class PropertyConverter:
 
 def check_default(declared: PropertyDefinition, catalog: Catalog) -> None:
     """Check that the default of a property can be computed. Raises QuiesceError."""
-    links = LinkCache(lambda _: [])
-    links.compute_with_links(lambda: PropertyConverter(EvaluationContext(links, catalog)).compute_default(declared))
+    meter = SizeMeter()
+    links = LinkCache(lambda _: [], meter)
+    links.compute_with_links(
+        lambda: PropertyConverter(EvaluationContext(links, meter, catalog)).compute_default(declared)
+    )
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from quiesce.sql.planner import (
     SubqueryRows,
     plan_query,
 )
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
 from quiesce.sql.syntax import (
     Expression,
     Field,
@@ -131,7 +131,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
                 if isinstance(row, RecordRow):
                     values |= {"@rid": row.rid, "@version": row.version, "@class": row.class_name}
             else:
-                values[name] = context.links.count_value(evaluate(row))
+                values[name] = context.meter.count_value(evaluate(row))
         return ComputedRow(values, row.size)
 
     return project_row
@@ -194,7 +194,8 @@ class QueryExecutor:
         self._catalog = view.catalog
         self._limits = limits or MemoryLimits()
         self._subquery_bytes = 0
-        self.links = LinkCache(view.get, view.catalog.time_zone)
+        self._meter = SizeMeter()
+        self.links = LinkCache(view.get, self._meter, view.catalog.time_zone)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
@@ -203,7 +204,7 @@ class QueryExecutor:
             rows = subquery_rows[select] = self._limits.collect_rows(self.execute_select(select))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
-        return EvaluationContext(self.links, self._catalog, subquery_rows)
+        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
         """Yield the rows of a query.
@@ -367,14 +368,15 @@ class QueryExecutor:
 
     def add_computed_size(self, row: SizedRow) -> SizedRow:
         """Return a row whose size is at least that of the values that were last computed."""
-        return replace(row, size=self.links.computed_bytes) if self.links.computed_bytes > row.size else row  # type: ignore[type-var]
+        size_bytes = self._meter.computed_bytes
+        return replace(row, size=size_bytes) if size_bytes > row.size else row  # type: ignore[type-var]
 
     def _value_to_row(self, value: Any) -> Row | None:
         if isinstance(value, RID):
             return self.links.get(value)
-        size_before = self.links.computed_bytes
-        columns = self.links.count_value(dict(value) if isinstance(value, Document) else {"value": value})
-        return ComputedRow(columns, self.links.computed_bytes - size_before)
+        size_before = self._meter.computed_bytes
+        columns = self._meter.count_value(dict(value) if isinstance(value, Document) else {"value": value})
+        return ComputedRow(columns, self._meter.computed_bytes - size_before)
 
     def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
@@ -387,7 +389,7 @@ class QueryExecutor:
         ]
 
         def compute_result(row: Row) -> KeyedRow:
-            result, keys = project(row), [make_sort_key(self.links.count_value(order(row))) for order in orders]
+            result, keys = project(row), [make_sort_key(self._meter.count_value(order(row))) for order in orders]
             return self.add_computed_size(result), keys
 
         return (result for _, result in self.links.compute_for_each(rows, compute_result))
@@ -410,7 +412,7 @@ class QueryExecutor:
         input_evaluators = [_compile_aggregate_input(call.arguments[0], context) for call in extractor.calls]
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
-        count_value = self.links.count_value
+        count_value = self._meter.count_value
 
         def compute_keys_and_inputs(row: Row) -> tuple[list[Any], list[Any]]:
             return [count_value(key(row)) for key in keys], [evaluate(row) for evaluate in input_evaluators]
@@ -418,7 +420,7 @@ class QueryExecutor:
         def compute_result(group: Row) -> KeyedRow:
             values = {name: count_value(compute(group)) for name, compute in results}
             sort_keys = [make_sort_key(count_value(order(group))) for order in orders]
-            return ComputedRow(values, self.links.computed_bytes), sort_keys
+            return ComputedRow(values, self._meter.computed_bytes), sort_keys
 
         inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
         sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)

@@ -1,14 +1,24 @@
-"""The rows of queries: records, and rows of computed values."""
+"""The rows of queries: records, and rows of computed values with the limit of their size."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, tzinfo
-from typing import Any
+from typing import Any, TypeVar
 
+from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.sql.times import localize_times
+
+Value = TypeVar("Value")
+# Maximum size of all values that the expressions compute for one row. A short statement can double a value many times.
+COMPUTED_BYTES = 64 << 20
+# A reference to an item of a collection.
+ITEM_BYTES = 8
+# Levels of collections in a computed value. No record has more.
+_MAX_VALUE_DEPTH = 200
+_CONTAINERS = (list, set, dict)
 
 
 class Row:
@@ -133,3 +143,37 @@ class ComputedRow(Row):
         """The value of the column `@class`, if it is a text."""
         value = self.columns.get("@class")
         return value if isinstance(value, str) else None
+
+
+def check_computed_size(size_bytes: int) -> None:
+    """Check the size of the values that are computed for one row. Raises StatementTooLarge."""
+    if size_bytes > COMPUTED_BYTES:
+        raise StatementTooLarge(
+            limit=COMPUTED_BYTES >> 20, unit="MiB", purpose="the values of one row", remedy="compute smaller values"
+        )
+
+
+class SizeMeter:
+    """Adds up the sizes of the values that the expressions compute for one row, and limits them."""
+
+    def __init__(self) -> None:
+        self.computed_bytes = 0
+
+    def count_value(self, value: Value, depth: int = 0) -> Value:
+        """Add the size of a value to that of the current row, and return the value. Shared parts count each time.
+
+        Raises:
+            StatementTooLarge: the values of the row are too large, or nested too deeply.
+        """
+        if isinstance(value, str | bytes):
+            self.computed_bytes += len(value)
+        elif isinstance(value, _CONTAINERS):
+            if depth > _MAX_VALUE_DEPTH:
+                raise StatementTooLarge(limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less")
+            self.computed_bytes += ITEM_BYTES * len(value)
+            for item in (*value, *value.values()) if isinstance(value, dict) else value:
+                self.count_value(item, depth + 1)
+        else:
+            return value
+        check_computed_size(self.computed_bytes)
+        return value

@@ -46,17 +46,21 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     SchemaStatement,
 )
-from quiesce.sql.script_statements import Begin, Commit, Let, Return, Rollback
 from quiesce.sql.syntax import (
+    Begin,
     ClassTarget,
+    Commit,
     CreateEdge,
     CreateVertex,
     Explain,
     Field,
     Insert,
+    Let,
     Literal,
     Projection,
     RecordTarget,
+    Return,
+    Rollback,
     Select,
     Subquery,
     Truncate,

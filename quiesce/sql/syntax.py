@@ -1,4 +1,4 @@
-"""The syntax tree of queries and of statements on records: expressions, conditions, targets and statements.
+"""The syntax tree of queries, of statements on records, and of scripts: expressions, targets and statements.
 
 Statements on the schema are in schema_statements.py, commands of the console in console_statements.py.
 """
@@ -435,6 +435,44 @@ class Explain:
     """EXPLAIN: shows the plan of a query."""
 
     select: Select
+
+
+# --- statements that only scripts have
+
+
+@dataclass(frozen=True, slots=True)
+class Begin:
+    """BEGIN: opens a transaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """COMMIT [RETRY n]. After a conflict, the statements of the transaction run again, at most `retries` times."""
+
+    retries: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """ROLLBACK: discards the changes of the transaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Let:
+    """LET: stores the rows of a statement, or a value, in a variable. `name` begins with `$`."""
+
+    name: str
+    source: Select | RecordStatement | Expression
+
+
+@dataclass(frozen=True, slots=True)
+class Return:
+    """RETURN: the result of a script."""
+
+    source: Select | Expression | None = None
+
+
+ControlStatement: TypeAlias = Begin | Commit | Rollback | Let | Return
 
 
 Node = TypeVar("Node")

@@ -47,15 +47,16 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     IndexedField,
 )
-from quiesce.sql.script_statements import Begin, Commit, Let, Return, Rollback
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
     Arithmetic,
     Assignment,
+    Begin,
     Between,
     ClassTarget,
     ClusterTarget,
+    Commit,
     Comparator,
     Comparison,
     ContainsWhere,
@@ -72,6 +73,7 @@ from quiesce.sql.syntax import (
     Insert,
     IsDefined,
     IsNull,
+    Let,
     ListLiteral,
     Literal,
     MapLiteral,
@@ -87,6 +89,8 @@ from quiesce.sql.syntax import (
     RecordTarget,
     RemoveFields,
     ReplaceContent,
+    Return,
+    Rollback,
     Select,
     SetFields,
     Star,
@@ -279,7 +283,7 @@ class SyntaxBuilder:
     def cluster_name(self, name: str) -> str:
         return str(name)
 
-    def dotted(self, *names: str) -> str:
+    def index_name(self, *names: str) -> str:
         return ".".join(names)
 
     # --- queries
@@ -486,7 +490,7 @@ class SyntaxBuilder:
 
     create_cluster = _make_statement_rule(CreateCluster)
 
-    def indexed(self, name: str, *rest: str) -> IndexedField:
+    def index_field(self, name: str, *rest: str) -> IndexedField:
         by = [part.upper() for part in rest if isinstance(part, Token)]
         collate = [to_lower_case(part) for part in rest if not isinstance(part, Token)]
         return IndexedField(name, "".join(by), "".join(collate))
@@ -617,7 +621,7 @@ class SyntaxBuilder:
     def arithmetic(self, left: Expression, operator: Token, right: Expression) -> Arithmetic:
         return Arithmetic(str(operator), left, right)
 
-    def signed(self, sign: Token, operand: Expression) -> Expression:
+    def unary_sign(self, sign: Token, operand: Expression) -> Expression:
         return Negative(operand) if sign == "-" else operand
 
     def attribute_member(self, base: Expression, name: Token) -> MemberAccess:

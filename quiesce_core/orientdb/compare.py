@@ -42,7 +42,7 @@ class Difference:
     """
 
     # record, cluster, class, index, ...
-    what: str
+    kind: str
     # The record id or name.
     name: str
     # The path inside the record or definition, such as `address.tags[2]`. "" if it differs as a whole.
@@ -51,7 +51,7 @@ class Difference:
     right: str | None
 
     def __str__(self) -> str:
-        subject = f"{self.what} {self.name}"
+        subject = f"{self.kind} {self.name}"
         if not self.path and (self.left is None or self.right is None):
             return f"{subject} is only on the {'right' if self.left is None else 'left'}"
         return f"{subject}: {self.path}: {_truncate_value(self.left)} | {_truncate_value(self.right)}"
@@ -83,7 +83,7 @@ class Differences:
     def add(self, difference: Difference) -> None:
         """Count and list a difference."""
         self.count += 1
-        self.counts_by_kind[difference.what] = self.counts_by_kind.get(difference.what, 0) + 1
+        self.counts_by_kind[difference.kind] = self.counts_by_kind.get(difference.kind, 0) + 1
         if len(self.listed) < MAX_LISTED:
             self.listed.append(difference)
         if self.on_difference is not None:

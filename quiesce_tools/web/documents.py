@@ -26,9 +26,21 @@ from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.parameters import Parameters
 from quiesce.sql.parser import Statement, parse_script, parse_statement
 from quiesce.sql.rows import RecordRow
-from quiesce.sql.script_statements import Begin, Commit, Let, Return
 from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, run_script
-from quiesce.sql.syntax import Delete, Field, Insert, Literal, RecordTarget, ReplaceContent, Select, Update
+from quiesce.sql.syntax import (
+    Begin,
+    Commit,
+    Delete,
+    Field,
+    Insert,
+    Let,
+    Literal,
+    RecordTarget,
+    ReplaceContent,
+    Return,
+    Select,
+    Update,
+)
 from quiesce.sql.times import contains_time
 from quiesce.unicode import to_lower_case
 from quiesce_tools.web.record_json import SubmittedDocument, convert_json_parameters, decode_submitted_json, row_to_json

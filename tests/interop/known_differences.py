@@ -75,7 +75,7 @@ def _split(text: str | None) -> tuple[str, str]:
 def _record(difference: Difference, left: str | None = None, right: str | None = None) -> bool:
     """Whether it is a field's value, and both sides look so."""
     return (
-        difference.what == "record"
+        difference.kind == "record"
         and bool(difference.path)
         and (left is None or re.fullmatch(left, difference.left or "", re.DOTALL) is not None)
         and (right is None or re.fullmatch(right, difference.right or "", re.DOTALL) is not None)
@@ -83,7 +83,7 @@ def _record(difference: Difference, left: str | None = None, right: str | None =
 
 
 def _version(one: Difference, side: ExportContext) -> bool:
-    return one.what == "record" and one.path == "@version"
+    return one.kind == "record" and one.path == "@version"
 
 
 def _rid_text(one: Difference, side: ExportContext) -> bool:
@@ -164,7 +164,7 @@ def _link_map(one: Difference, side: ExportContext) -> bool:
 
 
 def _shapes(one: Difference, side: ExportContext) -> bool:
-    return "@shapes." in one.path and one.what == "record" and one.right is None
+    return "@shapes." in one.path and one.kind == "record" and one.right is None
 
 
 def _equals_in_name(one: Difference, side: ExportContext) -> bool:
@@ -172,18 +172,18 @@ def _equals_in_name(one: Difference, side: ExportContext) -> bool:
 
 
 def _flat(one: Difference, side: ExportContext) -> bool:
-    in_flat = one.what == "record" and one.path == "value" and one.name in side.flat
+    in_flat = one.kind == "record" and one.path == "value" and one.name in side.flat
     return in_flat and json.loads(one.right or "0") == json.loads(one.left or "0").replace('"', '\\"')
 
 
 def _quotes_in_schema(one: Difference, side: ExportContext) -> bool:
     left, right = one.left or "", one.right or ""
-    return one.what == "class" and "custom_fields" in one.path and right == left.replace('\\"', '\\\\\\"')
+    return one.kind == "class" and "custom_fields" in one.path and right == left.replace('\\"', '\\\\\\"')
 
 
 def _texts_in_schema(one: Difference, side: ExportContext) -> bool:
     """Whether a default value or a pattern lost its double quotes, which an export of Quiesce writes otherwise."""
-    if one.what != "class" or one.left is None:
+    if one.kind != "class" or one.left is None:
         return False
     left, right = json.loads(one.left), json.loads(one.right or "null")
     if one.path.endswith(".default_value"):
@@ -194,32 +194,32 @@ def _texts_in_schema(one: Difference, side: ExportContext) -> bool:
 def _policies(one: Difference, side: ExportContext) -> bool:
     if side.has_policies or one.left is not None:
         return False
-    if one.what in ("class", "cluster", "index"):
+    if one.kind in ("class", "cluster", "index"):
         return one.name.lower().startswith("osecuritypolicy")
-    return one.what == "record" and (
+    return one.kind == "record" and (
         (not one.path and not side.cluster(one)) or (one.path == "policies" and side.cluster(one) == "orole")
     )
 
 
 def _rules(one: Difference, side: ExportContext) -> bool:
-    return one.what == "record" and one.path.startswith("rules.") and side.cluster(one) == "orole"
+    return one.kind == "record" and one.path.startswith("rules.") and side.cluster(one) == "orole"
 
 
 def _old_index(one: Difference, side: ExportContext) -> bool:
-    added = one.what == "index" and one.left is None
+    added = one.kind == "index" and one.left is None
     return added and (one.path in ("algorithm", "metadata") or one.path.endswith("nulls_ignored"))
 
 
 def _hash(one: Difference, side: ExportContext) -> bool:
-    return one.what == "index" and (one.path, one.left, one.right) == ("algorithm", '"SBTREE"', '"HASH_INDEX"')
+    return one.kind == "index" and (one.path, one.left, one.right) == ("algorithm", '"SBTREE"', '"HASH_INDEX"')
 
 
 def _manual_types(one: Difference, side: ExportContext) -> bool:
-    return one.what == "manual index" and one.path.endswith("@fieldTypes") and one.left is None
+    return one.kind == "manual index" and one.path.endswith("@fieldTypes") and one.left is None
 
 
 def _dictionary(one: Difference, side: ExportContext) -> bool:
-    return one.what == "manual index" and one.name == "dictionary" and not one.path and one.left is None
+    return one.kind == "manual index" and one.name == "dictionary" and not one.path and one.left is None
 
 
 LIMITS = [

@@ -107,7 +107,7 @@ class RoundTripRunner:
         passage.records = side.survey.records
 
         def explain(difference: Difference) -> None:
-            if difference.what == "record" and difference.path != "@version":
+            if difference.kind == "record" and difference.path != "@version":
                 passage.changed.add(difference.name)
             limit = explain_difference(difference, side)
             if limit is not None:

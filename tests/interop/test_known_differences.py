@@ -142,7 +142,7 @@ def test_no_rule_explains_a_missing_or_extra_record(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "name", "path", "left", "right", "limit"),
+    ("kind", "name", "path", "left", "right", "limit"),
     [
         ("class", "OSecurityPolicy", "", None, "{}", "policies"),
         ("class", "Person", "", None, "{}", None),
@@ -160,10 +160,10 @@ def test_no_rule_explains_a_missing_or_extra_record(tmp_path: Path) -> None:
     ],
 )
 def test_rules_explain_schema_differences(
-    tmp_path: Path, what: str, name: str, path: str, left: str | None, right: str | None, limit: str | None
+    tmp_path: Path, kind: str, name: str, path: str, left: str | None, right: str | None, limit: str | None
 ) -> None:
     side = ExportContext(survey_export(write_export(tmp_path / "ours.json", RECORDS)))
-    assert explain_difference(Difference(what, name, path, left, right), side) == limit
+    assert explain_difference(Difference(kind, name, path, left, right), side) == limit
 
 
 def test_rule_names_are_unique() -> None:

@@ -68,7 +68,9 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         nonlocal printed_count
         if limit == 0 or printed_count < limit:
             printed_count += 1
-            output.print_item("difference", asdict(difference), str(difference))
+            fields = asdict(difference)
+            # Scripts read the kind as `what`.
+            output.print_item("difference", {"what": fields.pop("kind"), **fields}, str(difference))
 
     differences = compare_exports(
         left, right, versions=not ignore_versions, differences=Differences(on_difference=print_difference)

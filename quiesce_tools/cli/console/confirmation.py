@@ -11,8 +11,17 @@ from quiesce.sql.console_statements import DropDatabase
 from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
 from quiesce.sql.planner import plan_target
 from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
-from quiesce.sql.script_statements import Let
-from quiesce.sql.syntax import ClassTarget, ClusterTarget, Delete, IndexTarget, QueryTarget, Target, Truncate, Update
+from quiesce.sql.syntax import (
+    ClassTarget,
+    ClusterTarget,
+    Delete,
+    IndexTarget,
+    Let,
+    QueryTarget,
+    Target,
+    Truncate,
+    Update,
+)
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce_tools.cli.commands.databases import describe_database_loss
 from quiesce_tools.cli.console.session import ConsoleSession

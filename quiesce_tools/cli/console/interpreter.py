@@ -62,17 +62,22 @@ from quiesce.sql.schema_statements import (
     DropProperty,
     SchemaStatement,
 )
-from quiesce.sql.script_statements import Begin, Commit, ControlStatement, Let, Return, Rollback
 from quiesce.sql.scripts import check_script
 from quiesce.sql.syntax import (
+    Begin,
+    Commit,
+    ControlStatement,
     CreateEdge,
     CreateVertex,
     Delete,
     DeleteEdgesBetween,
     Explain,
     Insert,
+    Let,
     RecordStatement,
     RecordTarget,
+    Return,
+    Rollback,
     Select,
     Truncate,
     Update,

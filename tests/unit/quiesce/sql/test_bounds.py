@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementTooLarge
-from quiesce.sql import changes, link_cache
+from quiesce.sql import changes, link_cache, rows
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_script, parse_statement
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
@@ -19,7 +19,8 @@ TEXT = f"'{'x' * 1_000}'"
 
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> MemoryDatabase:
-    monkeypatch.setattr(link_cache, "COMPUTED_BYTES", 10_000)
+    for module in (rows, link_cache):
+        monkeypatch.setattr(module, "COMPUTED_BYTES", 10_000)
     database = MemoryDatabase()
     database.run("insert into V (k) values (0), (1), (2), (3)")
     database.run("create edge from (select from V) to (select from V)")
@@ -53,11 +54,12 @@ def test_each_row_has_its_own_limit(memory: MemoryDatabase) -> None:
 
 @pytest.mark.usefixtures("memory")
 def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
-    links, computed_items = LinkCache(lambda _: []), []
+    meter = rows.SizeMeter()
+    links, computed_items = LinkCache(lambda _: [], meter), []
 
     def compute_text(item: int) -> str:
         computed_items.append(item)
-        return links.count_value("x" * 6_000)
+        return meter.count_value("x" * 6_000)
 
     next(links.compute_for_each([range(100)], compute_text))
     assert computed_items == [0, 1]

@@ -17,7 +17,7 @@ from quiesce.sql.evaluation import EvaluationContext, compile_expression
 from quiesce.sql.formatting import format_select
 from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
-from quiesce.sql.rows import ComputedRow
+from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import (
     CONDITIONS,
     And,
@@ -231,7 +231,7 @@ conditions = st.recursive(
     ),
     max_leaves=6,
 )
-CONTEXT = EvaluationContext(LinkCache(lambda _: []), Catalog(Database()))
+CONTEXT = EvaluationContext(LinkCache(lambda _: [], SizeMeter()), SizeMeter(), Catalog(Database()))
 
 
 @given(conditions, st.fixed_dictionaries({}, optional={"x": values, "y": values, "z": values}))

@@ -20,6 +20,7 @@ from quiesce.sql.link_cache import LinkCache
 from quiesce.sql.parser import parse_statement
 from quiesce.sql.planner import CountRecords, IndexLookup, ReadRecords, ScanClass, explain_plan, plan_query
 from quiesce.sql.queries import MemoryLimits, QueryExecutor
+from quiesce.sql.rows import SizeMeter
 from tests.unit.quiesce.sql.memory_database import MemoryDatabase, MemoryView
 
 
@@ -157,7 +158,7 @@ def test_row_whose_links_exceed_the_cache_is_refused() -> None:
     memory.run("create class A")
     rows = ", ".join(f"('{'x' * 2000}')" for _ in range(50))
     memory.run(f"insert into A (text) values {rows}")
-    links = LinkCache(MemoryView(memory).get, cache_bytes=1000)
+    links = LinkCache(MemoryView(memory).get, SizeMeter(), cache_bytes=1000)
     first, second = RID(6, 0), RID(6, 1)
     with pytest.raises(StatementTooLarge):
         # Two steps one behind the other, each larger than what may be kept.
