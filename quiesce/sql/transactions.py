@@ -7,11 +7,11 @@ docs/decisions/0110-transactions.md.
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -30,10 +30,12 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
-from quiesce.v1.database_pb2 import Database, SchemaChange
+from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
 
 # Decodes values as the nodes do for the keys of an index.
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
+# Stands for keys that cannot be computed before the commit, such as a temporary id. Every lookup finds such a record.
+_ANY_KEY = b""
 
 
 @dataclass(slots=True)
@@ -42,10 +44,12 @@ class _StagedRecord:
 
     record: Record
     deleted: bool = False
-    # By the id of the index. None: the keys cannot be computed before the commit.
-    _index_keys: dict[int, frozenset[bytes] | None] = field(default_factory=dict)
+    _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict)
 
-    def may_have_key(self, index: indexing.IndexPlan, keys: set[bytes]) -> bool:
+    def compute_index_keys(self, index: indexing.IndexPlan) -> frozenset[bytes]:
+        """Return the keys of the record in an index of its class, or _ANY_KEY."""
+        if self.deleted:
+            return frozenset()
         if index.id not in self._index_keys:
             fields = _decode_exact_json(self.record.body)
             values = tuple(fields.get(name) for name in index.names)
@@ -53,20 +57,94 @@ class _StagedRecord:
             try:
                 self._index_keys[index.id] = frozenset(indexing.build_index_entries(index, values, positions, b"", ""))
             except InvalidDocument:
-                # For example, the key is a temporary id.
-                self._index_keys[index.id] = None
-        own_keys = self._index_keys[index.id]
-        return own_keys is None or not own_keys.isdisjoint(keys)
+                self._index_keys[index.id] = frozenset([_ANY_KEY])
+        return self._index_keys[index.id]
 
 
-@dataclass(frozen=True, slots=True)
+class _StagedIndex:
+    """The ids of the staged records by their keys in one index."""
+
+    def __init__(self, plan: indexing.IndexPlan, cluster_ids: Iterable[int]) -> None:
+        self.plan = plan
+        self.cluster_ids = frozenset(cluster_ids)
+        self.rids_by_key: dict[bytes, set[RID]] = {}
+
+    def replace_record(self, rid: RID, old: _StagedRecord | None, new: _StagedRecord) -> None:
+        if rid.cluster not in self.cluster_ids:
+            return
+        for key in old.compute_index_keys(self.plan) if old else ():
+            self.rids_by_key[key].remove(rid)
+            if not self.rids_by_key[key]:
+                del self.rids_by_key[key]
+        for key in new.compute_index_keys(self.plan):
+            self.rids_by_key.setdefault(key, set()).add(rid)
+
+
+# The earlier state of each record that was staged after some moment. None: it was not staged then.
+_UndoLog: TypeAlias = dict[RID, _StagedRecord | None]
+
+
 class _StagedChanges:
-    """All changes of a transaction. They are replaced and never modified, so a view or a savepoint can keep them."""
+    """All changes of a transaction. A write or a lookup visits only the records that it concerns.
 
-    # It counts the new records, and not the deleted ones.
-    catalog: Catalog
-    records: Mapping[RID, _StagedRecord] = field(default_factory=dict)
-    size_bytes: int = 0
+    They change in place. A view or a savepoint keeps an earlier state in an undo log.
+    """
+
+    def __init__(self, catalog: Catalog) -> None:
+        # It counts the new records, and not the deleted ones.
+        self.catalog = catalog
+        self.size_bytes = 0
+        self.records: dict[RID, _StagedRecord] = {}
+        self.rids_by_cluster: defaultdict[int, set[RID]] = defaultdict(set)
+        # Only the indexes that a statement has used, by their names.
+        self._indexes: dict[str, _StagedIndex] = {}
+        self._undo_logs: dict[object, _UndoLog] = {}
+
+    def put(self, rid: RID, staged: _StagedRecord) -> None:
+        old = self.records.get(rid)
+        for undo_log in self._undo_logs.values():
+            undo_log.setdefault(rid, old)
+        self.records[rid] = staged
+        self.rids_by_cluster[rid.cluster].add(rid)
+        for index in self._indexes.values():
+            index.replace_record(rid, old, staged)
+
+    def get_or_build_index(self, definition: IndexDefinition) -> _StagedIndex:
+        if definition.name not in self._indexes:
+            index = _StagedIndex(
+                indexing.plan_index(0, definition), self.catalog.list_cluster_ids(definition.class_name)
+            )
+            for rid, staged in self.records.items():
+                index.replace_record(rid, None, staged)
+            self._indexes[definition.name] = index
+        return self._indexes[definition.name]
+
+    @contextlib.contextmanager
+    def open_undo_log(self) -> Iterator[_UndoLog]:
+        handle = object()
+        try:
+            yield self._undo_logs.setdefault(handle, {})
+        finally:
+            del self._undo_logs[handle]
+
+    @contextlib.contextmanager
+    def savepoint(self) -> Iterator[None]:
+        catalog, size_bytes = self.catalog, self.size_bytes
+        with self.open_undo_log() as undo_log:
+            try:
+                yield
+            except BaseException:
+                self.catalog, self.size_bytes = catalog, size_bytes
+                for rid, old in undo_log.items():
+                    if old is None:
+                        self.records.pop(rid, None)
+                        self.rids_by_cluster[rid.cluster].discard(rid)
+                    else:
+                        self.records[rid] = old
+                if undo_log:
+                    # Ctrl-C may have interrupted the change of an index. The next lookup builds it again.
+                    self._indexes.clear()
+                raise
 
 
 class StagedTransaction:
@@ -84,15 +162,9 @@ class StagedTransaction:
         """End the view. Changes that were not committed are lost."""
         self._cleanup.close()
 
-    @contextlib.contextmanager
-    def savepoint(self) -> Iterator[None]:
+    def savepoint(self) -> contextlib.AbstractContextManager[None]:
         """Discard the changes of the block if it fails."""
-        changes = self._changes
-        try:
-            yield
-        except BaseException:
-            self._changes = changes
-            raise
+        return self._changes.savepoint()
 
     def check_view_open(self) -> None:
         """Raise the error with which the view has ended, if it has."""
@@ -112,18 +184,19 @@ class StagedTransaction:
         Raises:
             BatchTooLarge: the changes of the transaction would not fit into one write.
         """
-        records, size_bytes = dict(self._changes.records), self._changes.size_bytes
+        changes = self._changes
         count_changes: Counter[int] = Counter()
-        for rid, version, body, _ in writes:
-            previous = records.get(rid)
-            size_bytes += len(body or b"") - (len(previous.record.body) if previous else 0)
-            count_changes[rid.cluster] += -1 if body is None else previous is None and rid.position < 0
-            records[rid] = _StagedRecord(Record(rid, version, RecordKind.DOCUMENT, body or b""), deleted=body is None)
-        if len(records) > BATCH_OPERATIONS:
-            raise BatchTooLarge(size=len(records), limit=BATCH_OPERATIONS, unit="records in one transaction")
-        if size_bytes > BATCH_BYTES:
-            raise BatchTooLarge(size=size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
-        self._changes = _StagedChanges(self._changes.catalog.adjust_record_counts(count_changes), records, size_bytes)
+        with changes.savepoint():
+            for rid, version, body, _ in writes:
+                previous = changes.records.get(rid)
+                changes.size_bytes += len(body or b"") - (len(previous.record.body) if previous else 0)
+                count_changes[rid.cluster] += -1 if body is None else previous is None and rid.position < 0
+                changes.put(rid, _StagedRecord(Record(rid, version, RecordKind.DOCUMENT, body or b""), body is None))
+            if (count := len(changes.records)) > BATCH_OPERATIONS:
+                raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
+            if changes.size_bytes > BATCH_BYTES:
+                raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
+            changes.catalog = changes.catalog.adjust_record_counts(count_changes)
         return [(write.rid, write.version) for write in writes]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
@@ -161,12 +234,11 @@ class StagedTransaction:
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
-        committed = {}
+        self._changes = _StagedChanges(self._changes.catalog)
         for rid, (final_id, version) in written.items():
             staged = records[rid]
             body = replace_temporary_ids(staged.record.body, final_ids_by_text)
-            committed[rid] = _StagedRecord(Record(final_id, version, RecordKind.DOCUMENT, body), staged.deleted)
-        self._changes = replace(self._changes, records=committed)
+            self._changes.put(rid, _StagedRecord(Record(final_id, version, RecordKind.DOCUMENT, body), staged.deleted))
         return bool(writes)
 
     def refresh_value(self, value: Any) -> Any:
@@ -196,22 +268,34 @@ def build_schema_statement_error() -> InvalidTransaction:
 
 
 class _OverlayView:
-    """A view with the changes of a transaction (`DatabaseView`). `cleanup` ends its scans."""
+    """A view with the changes that a transaction had when it was opened (`DatabaseView`). `cleanup` ends it."""
 
     def __init__(self, view: DatabaseView, changes: _StagedChanges, cleanup: contextlib.ExitStack) -> None:
         self.catalog = changes.catalog
         self._view = view
-        self._staged = changes.records
+        self._changes = changes
+        self._undo_log = cleanup.enter_context(changes.open_undo_log())
         self._cleanup = cleanup
+
+    def _get_staged(self, rid: RID) -> _StagedRecord | None:
+        return self._undo_log.get(rid, self._changes.records.get(rid))
+
+    def _list_staged(self, cluster_ids: Iterable[int]) -> list[_StagedRecord]:
+        rids = (rid for cluster_id in cluster_ids for rid in self._changes.rids_by_cluster[cluster_id])
+        return list(filter(None, map(self._get_staged, rids)))
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[list[Record]]:
-        cluster_ids = {cluster} if class_name is None else set(self.catalog.list_cluster_ids(class_name))
-        staged_records = [staged for rid, staged in self._staged.items() if rid.cluster in cluster_ids]
+        if class_name is not None:
+            staged_records = self._list_staged(self.catalog.list_cluster_ids(class_name))
+        else:
+            staged_records = self._list_staged(() if cluster is None else [cluster])
         new_records = [
             staged.record for staged in staged_records if not staged.deleted and staged.record.rid.position < 0
         ]
+        # Temporary ids ascend, so this is the order of creation.
+        new_records.sort(key=lambda record: record.rid.position)
         deleted_count = sum(staged.deleted for staged in staged_records)
         batches = self._view.scan(class_name=class_name, cluster=cluster, limit=limit and limit + deleted_count)
         # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
@@ -228,18 +312,18 @@ class _OverlayView:
             yield new_records
 
     def _overlay_records(self, records: list[Record]) -> list[Record]:
-        staged_records = ((record, self._staged.get(record.rid)) for record in records)
+        staged_records = ((record, self._get_staged(record.rid)) for record in records)
         return [
             staged.record if staged else record for record, staged in staged_records if not (staged and staged.deleted)
         ]
 
     def get(self, rids: Sequence[RID]) -> list[Record]:
-        stored = self._view.get([rid for rid in rids if rid not in self._staged])
-        return [*stored, *(staged.record for rid in rids if (staged := self._staged.get(rid)) and not staged.deleted)]
+        stored = self._view.get([rid for rid in rids if not self._get_staged(rid)])
+        return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
-        definition = self.catalog.get_index(index)
-        plan = indexing.plan_index(0, definition)
+        staged_index = self._changes.get_or_build_index(self.catalog.get_index(index))
+        plan = staged_index.plan
         try:
             entries = {
                 plan.prefix + indexing.encode_key(plan.fields, _decode_exact_json(encode_key(key))) for key in keys
@@ -250,17 +334,20 @@ class _OverlayView:
         stored = self._view.look_up(index, keys)
         if stored is None:
             return None
-        cluster_ids = set(self.catalog.list_cluster_ids(definition.class_name))
+        entries.add(_ANY_KEY)
+        # The records of the undo log may have had a key when the view was opened.
+        candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
+        candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
         changed = [
             staged.record
-            for rid, staged in self._staged.items()
-            if rid.cluster in cluster_ids and not staged.deleted and staged.may_have_key(plan, entries)
+            for staged in map(self._get_staged, candidates)
+            if staged and not entries.isdisjoint(staged.compute_index_keys(plan))
         ]
-        return [*(record for record in stored if record.rid not in self._staged), *changed]
+        return [*(record for record in stored if not self._get_staged(record.rid)), *changed]
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         class_name = self.catalog.get_index(index).class_name
-        if not {rid.cluster for rid in self._staged}.isdisjoint(self.catalog.list_cluster_ids(class_name)):
+        if self._list_staged(self.catalog.list_cluster_ids(class_name)):
             raise StatementNotSupported(
                 what=f"Reading index:{index} in a transaction that has changed its records",
                 instead=f": select from the class {class_name}",

@@ -26,7 +26,7 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Record
 from quiesce.sql import changes, transactions, variables
-from quiesce.sql.execution import CommandResult
+from quiesce.sql.execution import CommandResult, run_command
 from quiesce.sql.parser import is_script, parse_script, parse_statement, split_script
 from quiesce.sql.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
@@ -225,6 +225,45 @@ def test_a_failed_statement_has_no_effect_in_its_transaction(
         execute(session, "select from index:Account.name")
     execute(session, "commit")
     assert read_balances(bank) == [100, 100, 1]
+
+
+def test_a_lookup_finds_the_keys_from_before_a_failed_statement(
+    bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "BATCH_RECORDS", 1)
+    session = ScriptSession(bank)
+    execute(session, "begin; update Account set balance = 1 where balance = 100")
+    with pytest.raises(UnfitValue):
+        execute(session, "update Account set balance = if(name = 'Ada', 5, 'many') where balance = 1")
+    assert execute(session, "select name from Account where balance = 1") == [{"name": "Ada"}, {"name": "Bob"}]
+
+
+def test_a_view_of_a_transaction_does_not_see_later_changes(bank: FailingDatabase) -> None:
+    staged = transactions.StagedTransaction(bank)
+    run_command(staged, parse_statement("update Account set balance = 1 where name = 'Ada'"))
+    with staged.open_view() as view:
+
+        def read_all() -> list[Any]:
+            records = [record for batch in view.scan(class_name="Account") for record in batch]
+            lookups = [view.look_up("Account.balance", [[balance]]) for balance in (1, 2, 100)]
+            return [records, view.get([record.rid for record in records]), lookups]
+
+        before = read_all()
+        for text in ("insert into Account set balance = 1", "update Account set balance = 2"):
+            run_command(staged, parse_statement(text))
+        assert read_all() == before
+
+
+def test_a_lookup_visits_only_the_staged_records_of_its_key(bank: FailingDatabase) -> None:
+    session = ScriptSession(bank)
+    values = ", ".join(f"('n{number}', {number})" for number in range(200))
+    execute(
+        session, f"begin; insert into Account (name, balance) values {values}; select from Account where balance = 0"
+    )
+    compute = transactions._StagedRecord.compute_index_keys
+    with mock.patch.object(transactions._StagedRecord, "compute_index_keys", autospec=True, side_effect=compute) as spy:
+        assert execute(session, "update Account set balance = 8 where balance = 7") == [{"count": 1}]
+    assert spy.call_count < 10
 
 
 def test_batches_of_delete_vertex_do_not_scan_again(bank: FailingDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
