@@ -750,6 +750,7 @@ class WriteRequest(_message.Message):
     SESSION_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_THROUGH_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
     """0: no session. Then, after a lost answer, the request can be neither repeated nor settled safely. It may be applied
@@ -759,6 +760,11 @@ class WriteRequest(_message.Message):
     """Starts at 1. Numbers may arrive in any order."""
     acknowledged_through: _builtins.int
     """Must be less than `sequence`."""
+    database_id: _builtins.int
+    """The `Database.id` that the name must still have. Otherwise the write is refused with DATABASE_REPLACED: in another
+    database, the record ids and versions that the client has read prove nothing. 0: any database of this name.
+    Below cluster level 3, the leader checks it before the log, and misses a replacement that is not applied yet.
+    """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At least one operation, unless the request has a session."""
@@ -771,10 +777,11 @@ class WriteRequest(_message.Message):
         session_id: _builtins.int = ...,
         sequence: _builtins.int = ...,
         acknowledged_through: _builtins.int = ...,
+        database_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
