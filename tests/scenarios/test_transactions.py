@@ -177,7 +177,7 @@ def test_a_transaction_does_not_outlive_its_view(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("next_statement", [None, "UPDATE V SET n = 2"])
 def test_a_transaction_whose_view_has_expired_writes_nothing(tmp_path: Path, next_statement: str | None) -> None:
-    options = {"scan_stall": "1s", "max_scans": "1"}
+    options = {"scan-stall": "1s", "max-scans": "1"}
     with Cluster(tmp_path, size=1, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
         client.create_database("graph")
 
