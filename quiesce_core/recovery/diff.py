@@ -162,7 +162,7 @@ class DatabaseDiff:
             "schema": [
                 {
                     "change": classify_difference(change),
-                    "what": change.what,
+                    "what": change.kind,
                     "name": change.name,
                     **field_to_json(change),
                 }
@@ -247,7 +247,7 @@ def _compare_schemas(before: Database, after: Database) -> list[Difference]:
     """Return the differences, without the record clusters that have come or gone with their class."""
     differences: list[Difference] = []
     compare_definitions(Differences(on_difference=differences.append), before, after)
-    lone_classes = {change.name for change in differences if change.what == "class" and not change.path}
+    lone_classes = {change.name for change in differences if change.kind == "class" and not change.path}
     implied_clusters = {
         cluster.name
         for database in (before, after)
@@ -255,4 +255,4 @@ def _compare_schemas(before: Database, after: Database) -> list[Difference]:
         for cluster in database.clusters
         if owners[cluster.id] in lone_classes
     }
-    return [change for change in differences if change.what != "cluster" or change.name not in implied_clusters]
+    return [change for change in differences if change.kind != "cluster" or change.name not in implied_clusters]

@@ -133,7 +133,7 @@ def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) ->
         output.print_result(sides | json_form, "")
         return
     for difference in diff.schema:
-        line = f"{_SIGNS[classify_difference(difference)]} {difference.what} {difference.name}"
+        line = f"{_SIGNS[classify_difference(difference)]} {difference.kind} {difference.name}"
         output.print_text(
             escape_to_single_line(f"{line}: {_format_field(output, difference)}" if difference.path else line)
         )
