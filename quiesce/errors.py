@@ -416,6 +416,34 @@ class IndexNotMaintained(NotApplied, status=Status.FAILED_PRECONDITION):
     """Index `{index}` of type {type} cannot be queried: only its definition is stored."""
 
 
+class NotInSnapshot(NotApplied, status=Status.NOT_FOUND):
+    """Database `{database}` has no {item} in the snapshot. Nothing was changed. Choose another snapshot, or look into
+    this one with `quiesce console --snapshot`.
+    """
+
+
+class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A part of database `{database}` cannot be recovered, because its old record ids could name other records:
+    {detail}. Nothing was changed. Recover the whole database with `--as NAME`, and copy the records from there.
+    """
+
+
+class RecordsConflict(NotApplied, status=Status.ABORTED):
+    """The live database differs from the snapshot in {records} of the selection, such as {rid}. Nothing was changed.
+    `--dry-run` shows the differences. Choose `--on-conflict overwrite` or `--on-conflict skip`.
+    """
+
+
+class RecordsViolateSchema(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Today's schema refuses {records} of the recovery, such as {rid}: {detail}. Nothing was changed. `--dry-run` lists
+    them. Change the schema or the newer records, or select other records.
+    """
+
+
+class RecoveryContended(NotApplied, status=Status.ABORTED):
+    """Other clients have changed the records during their recovery: {detail}. Run the recovery again."""
+
+
 class IndexNotInSnapshot(NotApplied, status=Status.FAILED_PRECONDITION):
     """Index `{index}` cannot be queried in a snapshot, which has only the definitions of indexes. Query its class with
     WHERE.

@@ -75,6 +75,13 @@ PATTERN_BYTES = 8 << 10
 # Existing records that one log entry adds to new indexes. Each takes 3 to 6 µs on every node, and
 # writes wait meanwhile.
 INDEX_BUILD_BATCH_RECORDS = 2_000
+# One step of the recovery of a large part: its records, and their bytes. Other writes wait while a step is applied.
+RECOVERY_STEP_RECORDS = 1_000
+RECOVERY_STEP_BYTES = 4 * MEBIBYTE
+# How often the recovery of a part tries one write, if other clients change its records.
+RECOVERY_WRITE_ATTEMPTS = 30
+# The unique keys that pass from one record to another in a part that needs several writes. Each takes about 700 bytes.
+RECOVERY_KEY_HANDOVERS = 200_000
 # The id of a request that can be repeated safely.
 REQUEST_ID_CHARACTERS = 100
 

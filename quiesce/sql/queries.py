@@ -296,7 +296,7 @@ class QueryExecutor:
         ]
 
         def find_next_rids(row: Row) -> list[RID]:
-            return [rid for step in steps for rid in _find_links(step(row))]
+            return [rid for step in steps for rid in find_links(step(row))]
 
         visited: set[RID] = set()
         level = self.read_matching_batches(start, context)
@@ -457,13 +457,13 @@ def _list_field_values(row: Row) -> list[Any]:
     return [value for _, value in row.items()]
 
 
-def _find_links(value: Any) -> Iterator[RID]:
+def find_links(value: Any) -> Iterator[RID]:
     """Yield the links in a value, also those in collections and embedded documents."""
     if isinstance(value, RID):
         yield value
     elif isinstance(value, Mapping) or is_collection(value):
         for item in value.values() if isinstance(value, Mapping) else list_items(value):
-            yield from _find_links(item)
+            yield from find_links(item)
 
 
 def _list_expressions(select: Select) -> tuple[Any, ...]:

@@ -1,0 +1,166 @@
+"""Checks the draft of a recovery against today's constraints and unique keys, before the first write.
+
+A change that the nodes would refuse gets a note in the worksheet. The notes name records, properties and indexes, but
+no values: the user may not be allowed to read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+
+from quiesce.errors import ConstraintViolated, InvalidDocument
+from quiesce.indexing import build_index_entries, decode_key, plan_index
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS
+from quiesce.records import RID, Record, RecordKind
+from quiesce.unicode import to_lower_case
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_VIOLATION
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.planning import PlannedChange, PlanNote
+from quiesce_core.recovery.worksheet import Worksheet
+from quiesce_core.recovery.writer import LiveDatabase
+from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
+from quiesce_core.schema.database_schema import KEY_OVERHEAD_BYTES, ClassPlan, DatabaseSchema
+
+# Stands for the record id at the end of a key in an index that is not unique. Only its length matters here.
+_RID_BYTES = bytes(10)
+
+
+class DraftChecker:
+    """Checks the changes in a worksheet. `schema` is the live one, with the classes that the recovery creates."""
+
+    def __init__(self, live: LiveDatabase, sheet: Worksheet, schema: DatabaseSchema, attempt: RecoveryAttempt) -> None:
+        self._live = live
+        self._sheet = sheet
+        self._schema = schema
+        self._attempt = attempt
+        # The size of the index keys that all changes remove and add, as the nodes count it.
+        self.key_bytes = 0
+
+    async def check_changes(self) -> None:
+        """Check all changes.
+
+        Raises:
+            IndexNotBuilt: a unique index is being built, so its keys cannot be checked yet.
+        """
+        for changes in self._sheet.read_changes():
+            self._attempt.report_progress("check")
+            for change in changes:
+                if problem := self._find_problem(change):
+                    self._add_violation(change.after.rid, problem)
+        for index_name, rid, rival in self._sheet.read_key_rivals():
+            self._add_violation(rid, f"{rival} would have the same key in the unique index `{index_name}`")
+        for index_name, claims in self._sheet.read_new_keys():
+            self._attempt.report_progress("check")
+            if index_name in self._live.schema.indexes:
+                await self._check_keys_are_free(index_name, claims)
+
+    def order_key_handovers(self) -> None:
+        """Order several writes so that a unique key is free when a record gets it.
+
+        Records that exchange keys in a circle must share a write.
+        """
+        givers: dict[RID, list[RID]] = {}
+        handovers = self._sheet.read_key_handovers()
+        for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
+            givers.setdefault(taker, []).append(giver)
+        if (excess := next(handovers, None)) is not None:
+            self._add_violation(excess[0], f"more than {RECOVERY_KEY_HANDOVERS:,} unique keys pass to other records")
+            return
+        groups = list(find_strong_components(givers))
+        for group in groups:
+            records = filter(None, map(self._sheet.find_wanted, group))
+            if len(group) > BATCH_OPERATIONS or sum(len(record.body) for record in records) > BATCH_BYTES:
+                detail = f"it is one of {len(group):,} records that exchange unique keys, and do not fit into one write"
+                self._add_violation(min(group), detail)
+        self._sheet.set_write_order(groups)
+
+    def _add_violation(self, rid: RID, detail: str) -> None:
+        self._sheet.add_notes([PlanNote(rid, RECORD_ACTION_VIOLATION, detail)])
+
+    def _find_problem(self, change: PlannedChange) -> str:
+        """Return why the nodes would refuse a change, or an empty string. Note its unique keys."""
+        _, before, after = change
+        if len(after.body) > RECORD_BYTES:
+            return f"it would have {len(after.body):,} bytes, and the limit is {RECORD_BYTES:,}"
+        plan = self._schema.get_cluster_plan(after.rid.cluster)
+        if after.kind is RecordKind.BLOB:
+            return (
+                "" if plan is None or before is not None else f"it is a blob in a record cluster of class `{plan.name}`"
+            )
+        try:
+            class_name = validate_strictly_and_read_class(after.body, "")
+        except InvalidDocument:
+            return "it has an invalid reserved key, such as @fieldTypes, which only older versions accepted"
+        keeps_class = before is not None and class_name == validate_and_read_class(before.body, "")
+        if not keeps_class and to_lower_case(class_name or "") != to_lower_case("" if plan is None else plan.name):
+            return "its @class is not the class of its record cluster, which only an import accepts"
+        return "" if plan is None else self._find_class_problem(plan, before, after)
+
+    def _find_class_problem(self, plan: ClassPlan, before: Record | None, after: Record) -> str:
+        if plan.read_fields is None:
+            return ""
+        positions, values = plan.field_positions, plan.read_fields(after.body)[1]
+        old_values = None if before is None else plan.read_fields(before.body)[1]
+        try:
+            check_constraints(plan.constraints, values, positions)
+            if old_values is not None:
+                check_read_only_unchanged(plan.constraints, old_values, values, positions)
+        except ConstraintViolated as error:
+            return "it violates a constraint of property `{property}` of class `{class_name}`".format_map(error.fields)
+        for index in plan.indexes:
+            try:
+                old_keys, new_keys = (
+                    set() if state is None else set(build_index_entries(index, state, positions, _RID_BYTES, ""))
+                    for state in (old_values, values)
+                )
+            except InvalidDocument:
+                return f"it does not fit the keys of index `{index.name}`"
+            self.key_bytes += sum(len(key) + KEY_OVERHEAD_BYTES for key in (*old_keys, *new_keys))
+            if index.unique and not index.replaces_duplicates and old_keys != new_keys:
+                self._sheet.add_unique_keys(after.rid, index.name, new_keys - old_keys, claimed=True)
+                self._sheet.add_unique_keys(after.rid, index.name, old_keys - new_keys, claimed=False)
+        return ""
+
+    async def _check_keys_are_free(self, index_name: str, claims: list[tuple[bytes, RID]]) -> None:
+        live = self._live.schema
+        index = plan_index(live.id, live.indexes[index_name])
+        while claims:
+            keys = [decode_key(index.fields, key[len(index.prefix) :])[0] for key, _ in claims]
+            answers = list(zip(claims, await self._live.client.lookup(live.name, index_name, keys), strict=True))
+            for (_, rid), holders in answers:
+                if holders:
+                    self._add_violation(rid, f"{holders[0].rid} has its key in the unique index `{index_name}` now")
+            # A large answer lacks some records, but never all.
+            claims = [claim for claim, holders in answers if holders.truncated and not holders]
+
+
+def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[list[RID]]:
+    """Yield the strongly connected components of a graph, each after all that it leads to.
+
+    Gabow, "Path-based depth-first search for strong and biconnected components", without recursion.
+    """
+    # The place of each open node in `stack`. None: the node is in a finished component.
+    places: dict[RID, int | None] = {}
+    stack: list[RID] = []
+    boundaries: list[int] = []
+    path: list[tuple[RID | None, Iterator[RID]]] = [(None, iter(successors))]
+    while path:
+        node, remaining = path[-1]
+        successor = next(remaining, None)
+        if successor is None:
+            path.pop()
+            if node is not None and boundaries[-1] == places[node]:
+                component = stack[boundaries.pop() :]
+                del stack[-len(component) :]
+                places.update(dict.fromkeys(component))
+                yield component
+        elif successor not in places:
+            places[successor] = len(stack)
+            boundaries.append(len(stack))
+            stack.append(successor)
+            path.append((successor, iter(successors.get(successor, ()))))
+        elif (place := places[successor]) is not None:
+            while boundaries[-1] > place:
+                boundaries.pop()

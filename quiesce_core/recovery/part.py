@@ -1,0 +1,240 @@
+"""Recovers a part of a database into the running cluster, under the old record ids. It never deletes a record.
+
+1. `part_schema.py` proves that the snapshot is an earlier state of the live database.
+2. `selection.py` reads the wanted records into a worksheet.
+3. `writer.py` drafts the changes with the rules of `planning.py`, and `checks.py` checks them. A dry run ends here.
+4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit.
+
+A repeated run finds the records of an earlier one unchanged, and does the rest. See docs/decisions/0117.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    PartOfOtherDatabase,
+    RecordsConflict,
+    RecordsViolateSchema,
+    UnknownDatabase,
+    wrap_errors_after_change,
+)
+from quiesce.records import RID
+from quiesce.records.point_database import PointDatabase
+from quiesce.sql.point_queries import build_visible_definition
+from quiesce.text import format_amount
+from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.recovery_pb2 import (
+    RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_OMIT,
+    RECORD_ACTION_OVERWRITE,
+    RECORD_ACTION_PUT_BACK,
+    RECORD_ACTION_RELINK,
+    RECORD_ACTION_SKIP,
+    RECORD_ACTION_VIOLATION,
+    PartChanges,
+    PartReport,
+    PlannedRecord,
+    RecordAction,
+    RecoverRequest,
+    RecoveryReport,
+)
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.recovery import part_schema
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.checks import DraftChecker
+from quiesce_core.recovery.planning import PlannedChange, PlanRules
+from quiesce_core.recovery.selection import PartSelector, check_selection
+from quiesce_core.recovery.vertices import FieldDifference, GraphSchema, compare_fields, list_link_targets
+from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
+from quiesce_core.recovery.writer import LiveDatabase, PartWriter
+from quiesce_core.repository.recovery_point import RecoveryPoint
+from quiesce_core.schema.database_schema import MAX_INDEX_KEY_BYTES, DatabaseSchema
+from quiesce_core.snapshot.history import Lineage
+
+# If the cluster may not know all versions that a record has had, its version rises by this much.
+_UNKNOWN_VERSIONS_JUMP = 1_000_000
+# A dry run shows so many fields of a record, and so many bytes of a name or a value. A message then has below 1 MiB.
+_SHOWN_FIELDS, _SHOWN_BYTES, _CHANGES_PER_MESSAGE = 20, 120, 100
+# A report names so many classes, because the cluster stores it.
+_NAMED_CLASSES = 20
+
+
+async def recover_part(
+    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+) -> RecoveryReport:
+    """Recover the selection of a request. A dry run reports each change, and raises the same errors.
+
+    Raises:
+        PartOfOtherDatabase: the old record ids could name other records in the live database.
+        NotInSnapshot: the snapshot lacks a selected class or record.
+        RecordsConflict, RecordsViolateSchema, InvalidSchemaChange: the checks before the first change have failed.
+        RecoveryContended: other clients have changed the records meanwhile.
+        FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
+    """
+    check_selection(request.selection)
+    manifest, name = point.manifest, request.target or request.database
+    source = await asyncio.to_thread(point.open_database, request.database)
+    old = DatabaseSchema(build_visible_definition(source))
+    lineage = Lineage.from_member_list(await client.admin.members())
+    _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
+    try:
+        live = LiveDatabase(client, DatabaseSchema(await client.database(name)))
+    except UnknownDatabase:
+        raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
+    _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
+    knows_versions = manifest.cluster_id == lineage.cluster_id and part_schema.has_full_state(manifest)
+    with open_worksheet() as sheet:
+        recovery = _PartRecovery(request, attempt, old, live, sheet, 1 if knows_versions else _UNKNOWN_VERSIONS_JUMP)
+        await recovery.select_records(source)
+        await recovery.plan_changes()
+        if request.dry_run:
+            await recovery.report_changes()
+        recovery.check_plan()
+        if not request.dry_run:
+            await recovery.write_changes()
+        part = recovery.build_report()
+    return RecoveryReport(database=name, records=part.put_back + part.overwritten + part.relinked, part=part)
+
+
+def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
+    if problem:
+        raise PartOfOtherDatabase(database=request.database, detail=problem)
+
+
+class _PartRecovery:
+    """The steps of a recovery, in their order."""
+
+    def __init__(
+        self,
+        request: RecoverRequest,
+        attempt: RecoveryAttempt,
+        old: DatabaseSchema,
+        live: LiveDatabase,
+        sheet: Worksheet,
+        version_jump: int,
+    ) -> None:
+        self._request = request
+        self._attempt = attempt
+        self._old = old
+        self._live = live
+        self._sheet = sheet
+        self._rules = PlanRules(GraphSchema(old, live.schema), request.on_conflict, sheet.find_wanted)
+        self._writer = PartWriter(live, sheet, self._rules, attempt, version_jump=version_jump)
+        self._schema_changes: list[SchemaChange] = []
+        self._is_atomic = True
+        self._dangling_links = 0
+
+    async def select_records(self, source: PointDatabase) -> None:
+        selector = PartSelector(source, self._live, self._sheet, self._rules, self._attempt)
+        await selector.select_records(self._request.selection)
+        await selector.add_related_records(self._request.selection.with_links)
+        problem = part_schema.find_owner_problem(self._old, self._live.schema, self._sheet.list_wanted_clusters())
+        _refuse_other_database(self._request, problem)
+
+    async def plan_changes(self) -> None:
+        selection, old, sheet = self._request.selection, self._old, self._sheet
+        await self._writer.draft_changes()
+        # A whole class comes back even if it had no records.
+        whole_classes = () if selection.where else selection.classes
+        class_names = chain.from_iterable(map(old.collect_class_with_descendants, whole_classes))
+        self._schema_changes = part_schema.plan_missing_schema(
+            old, self._live.schema, class_names, sheet.list_changed_clusters()
+        )
+        schema = part_schema.preview_schema(self._live.schema, self._schema_changes)
+        checker = DraftChecker(self._live, sheet, schema, self._attempt)
+        await checker.check_changes()
+        self._is_atomic = checker.key_bytes <= MAX_INDEX_KEY_BYTES and await self._writer.fits_one_write()
+        if not self._is_atomic:
+            checker.order_key_handovers()
+        for changes in sheet.read_changes():
+            self._attempt.report_progress("check")
+            self._dangling_links += await self._count_dangling_links(changes)
+
+    async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:
+        """Return how many links of recovered records will lead to missing records."""
+        links = [
+            link for action, _, after in changes if action != RECORD_ACTION_RELINK for link in list_link_targets(after)
+        ]
+        drafted_ids = {record.rid for record in self._sheet.read_changed_records(set(links))}
+        missing_ids = await self._live.find_missing(set(links) - drafted_ids)
+        return sum(link in missing_ids for link in links)
+
+    async def report_changes(self) -> None:
+        """Report what prevents the recovery, then what it leaves out, then what it writes."""
+        for action in (RECORD_ACTION_VIOLATION, RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP):
+            for notes in batch_items(self._sheet.read_notes(action), max_count=_CHANGES_PER_MESSAGE):
+                messages = {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
+                if action in (RECORD_ACTION_CONFLICT, RECORD_ACTION_SKIP):
+                    await self._describe_differences(messages)
+                self._attempt.report_changes(PartChanges(records=messages.values()))
+        described_changes = (
+            _add_fields(self._describe_record(after.rid, action), compare_fields(before, after))
+            for action, before, after in chain.from_iterable(self._sheet.read_changes())
+        )
+        for records in batch_items(described_changes, max_count=_CHANGES_PER_MESSAGE):
+            self._attempt.report_changes(PartChanges(records=records))
+
+    async def _describe_differences(self, messages: dict[RID, PlannedRecord]) -> None:
+        async for records in self._live.read_records(messages):
+            for rid, current in records.items():
+                if (wanted := self._sheet.find_wanted(rid)) is not None:
+                    _add_fields(messages[rid], self._rules.graph.list_differences(current, wanted))
+
+    def _describe_record(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> PlannedRecord:
+        owner = self._old.owners.get(rid.cluster) or self._live.schema.owners.get(rid.cluster)
+        class_name = "" if owner is None else owner.name
+        return PlannedRecord(id=rid.to_proto(), class_name=class_name, action=action, detail=detail)
+
+    def check_plan(self) -> None:
+        for action, error_class in (
+            (RECORD_ACTION_CONFLICT, RecordsConflict),
+            (RECORD_ACTION_VIOLATION, RecordsViolateSchema),
+        ):
+            if (note := next(self._sheet.read_notes(action), None)) is not None:
+                records = format_amount(self._sheet.count_action(action), "records")
+                raise error_class(records=records, rid=note.rid, detail=note.detail)
+
+    async def write_changes(self) -> None:
+        if self._schema_changes:
+            await self._attempt.check_ownership()
+            await self._live.client.alter_schema(self._live.schema.name, self._schema_changes)
+            hit_failpoint("recovery.part.schema.after")
+        try:
+            await self._writer.write_changes(atomic=self._is_atomic)
+        except Exception:
+            change = "Some records are recovered" if self._writer.write_count else "The dropped classes exist again"
+            with wrap_errors_after_change(change, happened=bool(self._writer.write_count or self._schema_changes)):
+                raise
+
+    def build_report(self) -> PartReport:
+        count = self._sheet.count_action
+        class_names = [change.create_class.name for change in self._schema_changes if change.HasField("create_class")]
+        return PartReport(
+            selected=self._sheet.count_wanted(only_selected=True),
+            put_back=count(RECORD_ACTION_PUT_BACK),
+            overwritten=count(RECORD_ACTION_OVERWRITE),
+            relinked=count(RECORD_ACTION_RELINK),
+            skipped=count(RECORD_ACTION_SKIP),
+            omitted=count(RECORD_ACTION_OMIT),
+            dangling_links=self._dangling_links,
+            created_classes=class_names[:_NAMED_CLASSES],
+            created_class_count=len(class_names),
+            atomic=self._is_atomic,
+        )
+
+
+def _add_fields(message: PlannedRecord, differences: Iterable[FieldDifference]) -> PlannedRecord:
+    # The message has the class already.
+    fields = [field for field in differences if field.name != "@class" or field.before]
+    for name, before, after in fields[:_SHOWN_FIELDS]:
+        message.fields.add(name=_shorten(name.encode()), before=_shorten(before), after=_shorten(after))
+    message.more_fields = len(fields[_SHOWN_FIELDS:])
+    return message
+
+
+def _shorten(text: bytes) -> str:
+    return text.decode() if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES].decode(errors="ignore") + "…"

@@ -1,0 +1,133 @@
+"""Compares the definition of a database in a snapshot with the live one. Pure.
+
+Old record ids are safe only if both definitions are of the same database. If they are, dropped classes and record
+clusters can come back under their old ids, because the cluster never gives a position out twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import (
+    AddRecordCluster,
+    ClassDefinition,
+    Database,
+    RecordCluster,
+    ReserveIds,
+    SchemaChange,
+)
+from quiesce_core.schema.changes import change_schema
+from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import Ancestor, Manifest
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
+
+
+def has_full_state(manifest: Manifest) -> bool:
+    """Return whether the cluster had level 3 at a snapshot. From then on it keeps used ids and highest versions."""
+    return manifest.source is not None and manifest.source.level >= FULL_STATE_LEVEL
+
+
+def find_history_problem(manifest: Manifest, lineage: Lineage) -> str:
+    """Return why a snapshot is no earlier state of this cluster, or an empty string."""
+    if manifest.cluster_id == lineage.cluster_id:
+        return ""
+    if not lineage.descends_from(manifest.cluster_id):
+        return f"the snapshot is of another cluster, {Lineage.from_manifest(manifest).name} ({manifest.cluster_id})"
+    if not lineage.includes(manifest):
+        return "the snapshot is newer than the one from which this cluster was restored"
+    is_restored_one = lineage.ancestors[0] == Ancestor(manifest.cluster_id, manifest.log_position.index)
+    if not is_restored_one and not has_full_state(manifest):
+        return "the snapshot is from before cluster level 3, and a restore since then may have used its ids again"
+    return ""
+
+
+def find_identity_problem(old: DatabaseSchema, live: DatabaseSchema) -> str:
+    """Return why the live database does not continue the one in a snapshot of its history, or an empty string."""
+    if old.id != live.id:
+        return f"database `{live.name}` was created or replaced after the snapshot (its id is {live.id}, not {old.id})"
+    for cluster_id, cluster in old.clusters.items():
+        if cluster_id in live.clusters and live.clusters[cluster_id].next_position < cluster.next_position:
+            return f"record cluster {cluster_id} has given out fewer ids than in the snapshot, so it was set back"
+    return ""
+
+
+def find_owner_problem(old: DatabaseSchema, live: DatabaseSchema, cluster_ids: Iterable[int]) -> str:
+    """Return why the records of some record clusters would get another class, or an empty string."""
+    for cluster_id in sorted(live.clusters.keys() & cluster_ids):
+        old_owner, live_owner = (
+            f"class `{schema.owners[cluster_id].name}`" if cluster_id in schema.owners else "no class"
+            for schema in (old, live)
+        )
+        if to_lower_case(old_owner) != to_lower_case(live_owner):
+            return f"record cluster {cluster_id} belonged to {old_owner}, and belongs to {live_owner} now"
+    return ""
+
+
+def plan_missing_schema(
+    old: DatabaseSchema, live: DatabaseSchema, class_names: Iterable[str], cluster_ids: Collection[int]
+) -> list[SchemaChange]:
+    """Return the changes that bring back those of some classes and record clusters that were dropped.
+
+    A class comes back with its record clusters, properties, indexes and missing super-classes. A class that exists
+    keeps today's definition. If it was dropped and created again, it gets the old record clusters in addition.
+    """
+    dropped_ids = old.clusters.keys() - live.clusters.keys()
+    needed_ids = dropped_ids.intersection(cluster_ids)
+    owners = [old.owners[cluster_id].name for cluster_id in needed_ids if cluster_id in old.owners]
+    classes = _collect_missing_classes(old, live, [*class_names, *owners])
+    needed_ids |= dropped_ids & {cluster_id for definition in classes.values() for cluster_id in definition.cluster_ids}
+    changes: list[SchemaChange] = []
+    used_names = {to_lower_case(cluster.name) for cluster in live.clusters.values()}
+    for cluster_id in sorted(needed_ids):
+        name = old.clusters[cluster_id].name
+        while to_lower_case(name) in used_names:
+            name = f"{name}_{cluster_id}"
+        used_names.add(to_lower_case(name))
+        changes += (
+            SchemaChange(create_cluster=RecordCluster(id=cluster_id, name=name)),
+            SchemaChange(
+                reserve_ids=ReserveIds(cluster=cluster_id, next_position=old.clusters[cluster_id].next_position)
+            ),
+            # After this change the nodes accept what only an import can bring, such as a full-text index.
+            SchemaChange(publish_cluster=name),
+        )
+        if (owner := old.owners.get(cluster_id)) is not None and owner.name not in classes:
+            changes.append(SchemaChange(add_cluster=AddRecordCluster(class_name=owner.name, cluster=name)))
+    changes += (SchemaChange(create_class=_keep_clusters(classes[name], needed_ids)) for name in sorted(classes))
+    changes += (SchemaChange(create_index=index) for index in old.message.indexes if index.class_name in classes)
+    return changes
+
+
+def preview_schema(live: DatabaseSchema, changes: Iterable[SchemaChange]) -> DatabaseSchema:
+    """Return the schema after some changes. The ids of new indexes may differ in the cluster.
+
+    Raises:
+        InvalidSchemaChange: the nodes would refuse them, for example because the name of an index is taken.
+    """
+    changes = list(changes)
+    definition: Database = live.message
+    next_cluster = max([*live.clusters, *(change.create_cluster.id for change in changes)], default=0) + 1
+    next_index = max((index.id for index in definition.indexes), default=0) + 1
+    return DatabaseSchema(change_schema(definition, changes, next_cluster=next_cluster, next_index=next_index).message)
+
+
+def _collect_missing_classes(old: DatabaseSchema, live: DatabaseSchema, names: list[str]) -> dict[str, ClassDefinition]:
+    classes = {}
+    while names:
+        definition = old.get_class(names.pop())
+        if to_lower_case(definition.name) not in live.classes and definition.name not in classes:
+            classes[definition.name] = definition
+            names += definition.super_classes
+    return classes
+
+
+def _keep_clusters(definition: ClassDefinition, cluster_ids: Collection[int]) -> ClassDefinition:
+    """Return a class without the record clusters whose ids are in use for something else."""
+    kept = ClassDefinition()
+    kept.CopyFrom(definition)
+    kept.cluster_ids[:] = [cluster_id for cluster_id in definition.cluster_ids if cluster_id in cluster_ids]
+    if kept.default_cluster_id not in cluster_ids:
+        kept.ClearField("default_cluster_id")
+    return kept

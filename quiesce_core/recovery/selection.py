@@ -1,0 +1,216 @@
+"""Finds the records of a part in a snapshot: the selected ones, their edges, and the records that they link to.
+
+It reads only the pages that have such records, and all of them before the first write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+from quiesce.errors import InvalidRequest, NotInSnapshot
+from quiesce.records import RID, Record
+from quiesce.records.point_database import PageSummary, PointDatabase
+from quiesce.sql.formatting import quote_identifier_or_keyword
+from quiesce.sql.point_queries import build_visible_definition, query_point_database
+from quiesce.unicode import to_lower_case
+from quiesce.v1 import record_pb2
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.planning import PlanRules, WantedLink, WantedRecord
+from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
+from quiesce_core.recovery.worksheet import Worksheet, batch_items
+from quiesce_core.recovery.writer import LiveDatabase
+from quiesce_core.schema.database_schema import DatabaseSchema
+
+Item = TypeVar("Item")
+
+
+def check_selection(selection: RecoverySelection) -> None:
+    """Check the form of a selection. Raises InvalidRequest."""
+    if selection.where and not selection.classes:
+        raise InvalidRequest(detail="--where needs --class, which names the records that the condition is tested on")
+    if not selection.classes and not selection.records:
+        raise InvalidRequest(detail="a part needs --class or --record")
+    for rid in map(RID.from_proto, selection.records):
+        if not is_record_id(rid):
+            raise InvalidRequest(detail=f"no record can have the id {rid}")
+
+
+class ReportingDatabase:
+    """A `PointDatabase` that reports each read. So a long query without matches does not look like a stall."""
+
+    def __init__(self, database: PointDatabase, on_read: Callable[[int, int], None]) -> None:
+        self._database = database
+        self._on_read = on_read
+
+    @property
+    def definition(self) -> Database:
+        """The definition of the database."""
+        return self._database.definition
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return all pages."""
+        return self._database.list_pages()
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[record_pb2.Record]]:
+        """Yield the records of pages, and report how many of them were read."""
+        pages = list(pages)
+        done, total = 0, sum(page.records for page in pages)
+        for records in self._database.read_pages(pages):
+            done += len(records)
+            self._on_read(done, total)
+            yield records
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
+        """Return records by their ids."""
+        self._on_read(0, 0)
+        return self._database.get_records(ids)
+
+
+class PartSelector:
+    """Fills a worksheet with wanted records and links."""
+
+    def __init__(
+        self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt
+    ) -> None:
+        self._source = ReportingDatabase(source, lambda done, total: attempt.report_progress("select", done, total))
+        self._schema = DatabaseSchema(build_visible_definition(source))
+        self._live = live
+        self._sheet = sheet
+        self._rules = rules
+        self._graph = rules.graph
+        self._attempt = attempt
+
+    async def select_records(self, selection: RecoverySelection) -> None:
+        """Add the records that the user has selected.
+
+        Raises:
+            NotInSnapshot: the snapshot lacks a class or a record.
+            InvalidStatement, ...: the condition cannot be tested.
+        """
+        for name in selection.classes:
+            if to_lower_case(name) not in self._schema.classes:
+                raise NotInSnapshot(database=self._schema.name, item=f"class `{name}`")
+        named_ids = list(map(RID.from_proto, selection.records))
+        self._sheet.request_records(named_ids, 0, selected=True)
+        if selection.where:
+            for name in selection.classes:
+                await self._request_matches(name, selection.where)
+        await self._load_requested_records()
+        for rid in named_ids:
+            if self._sheet.find_wanted(rid) is None:
+                raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
+        if not selection.where:
+            clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
+            async for records in self._read_pages(lambda page: page.cluster in clusters):
+                self._sheet.add_wanted_records(
+                    (WantedRecord(record, selected=True), 0, self._graph.is_edge(record.rid)) for record in records
+                )
+
+    async def add_related_records(self, link_depth: int) -> None:
+        """Add the edges of the wanted vertices, and missing records that are at most `link_depth` links away.
+
+        An edge does not count as a link. So depth 1 reaches the other end.
+        """
+        for depth in range(link_depth + 1):
+            has_records = False
+            for edges in (False, True):
+                for batch in self._sheet.read_wanted_records(depth, edges=edges):
+                    has_records = True
+                    self._attempt.report_progress("select")
+                    await self._request_related_records(batch, depth, follow_links=depth < link_depth)
+                await self._load_requested_records()
+            if not has_records:
+                break
+        await self._add_newer_edges()
+
+    async def _request_matches(self, class_name: str, condition: str) -> None:
+        # The line break ends a comment in the condition.
+        statement = f"SELECT FROM {quote_identifier_or_keyword(class_name)} WHERE {condition}\n"
+        ids = (row.rid for row in query_point_database(self._source, statement) if row.rid is not None)
+        async for batch in _iterate_in_thread(batch_items(ids)):
+            self._sheet.request_records(batch, 0, selected=True)
+
+    async def _load_requested_records(self) -> None:
+        """Make wanted records of the requested ones that the snapshot has."""
+        pages = self._sheet.list_requested_pages()
+        if not pages:
+            return
+        async for records in self._read_pages(lambda page: (page.cluster, page.page) in pages):
+            requests = self._sheet.find_requests(records[0].rid, records[-1].rid)
+            self._sheet.add_wanted_records(
+                (WantedRecord(record, request[1]), request[0], self._graph.is_edge(record.rid))
+                for record in records
+                if (request := requests.get(record.rid)) is not None
+            )
+        self._sheet.clear_requests()
+
+    async def _read_pages(self, is_needed: Callable[[PageSummary], bool]) -> AsyncGenerator[list[Record]]:
+        pages = [
+            page for page in self._source.list_pages() if page.cluster in self._schema.clusters and is_needed(page)
+        ]
+        async for records in _iterate_in_thread(self._source.read_pages(pages)):
+            yield list(map(Record.from_proto, records))
+
+    async def _request_related_records(self, batch: list[WantedRecord], depth: int, *, follow_links: bool) -> None:
+        records = {record.rid: record for record, _ in batch if follow_links or self._graph.is_vertex(record)}
+        bags = {
+            rid: MutableVertex(record, self._graph).bags
+            for rid, record in records.items()
+            if self._graph.is_vertex(record)
+        }
+        overwrites = self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        # The links that a live bag has already.
+        present_links: set[tuple[RID, str, RID]] = set()
+        async for current_records in self._live.read_records(records):
+            for rid, current in current_records.items():
+                if not overwrites and self._graph.list_differences(current, records[rid]):
+                    # This record will not be written, so it brings nothing.
+                    del records[rid]
+                elif rid in bags:
+                    vertex = MutableVertex(current, self._graph)
+                    present_links.update(
+                        link[:3] for link in _list_links(rid, bags[rid]) if vertex.count_links(*link[1:3]) >= link.times
+                    )
+        links = [link for rid in records if rid in bags for link in _list_links(rid, bags[rid])]
+        missing_edges = await self._live.find_missing(link.target for link in links if self._graph.is_edge(link.target))
+        self._sheet.request_records(missing_edges, depth)
+        # A missing edge adds itself to the bags of its ends.
+        self._sheet.add_wanted_links(
+            link for link in links if link.target not in missing_edges and link[:3] not in present_links
+        )
+        if follow_links:
+            targets = {target for record in records.values() for target in list_link_targets(record)}
+            self._sheet.request_records(await self._live.find_missing(targets), depth + 1)
+
+    async def _add_newer_edges(self) -> None:
+        """Let the vertices of a dropped class name the edges that they got after the snapshot. A drop leaves these."""
+        live = self._live.schema
+        dropped_clusters = (self._graph.vertex_clusters - live.clusters.keys()) & self._sheet.list_wanted_clusters()
+        for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if dropped_clusters else ():
+            old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
+            after = RID(cluster, old_end - 1) if old_end else None
+            scan = self._live.client.scan(live.name, cluster=cluster, after=after, resume=True)
+            async with contextlib.aclosing(scan):
+                async for edge in scan:
+                    self._attempt.report_progress("select")
+                    self._sheet.add_wanted_links(
+                        WantedLink(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
+                        for direction, end in self._graph.find_ends(edge).items()
+                        if end.cluster in dropped_clusters and is_record_id(end)
+                    )
+
+
+def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[WantedLink]:
+    return (WantedLink(vertex, name, target, times) for name, bag in bags.items() for target, times in bag.items())
+
+
+async def _iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:
+    """Yield the items of an iterator that blocks. The event loop must stay free for the client, and to cancel."""
+    while (item := await asyncio.to_thread(next, items, None)) is not None:
+        yield item

@@ -1,0 +1,193 @@
+"""Vertices and edges as a recovery sees them. Nothing here does any I/O.
+
+A *bag* is a field of a vertex that lists its edges of one class and one direction: see `quiesce.sql.graph`. A recovery
+compares and replaces all other fields as a whole, but merges bags link by link.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+
+from quiesce.errors import InvalidDocument
+from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_columns, encode_document
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.sql.graph import can_hold_edges
+from quiesce.sql.queries import find_links
+from quiesce.unicode import to_lower_case
+from quiesce_core.schema.database_schema import DatabaseSchema
+
+OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
+_FIELD_TYPES = "@fieldTypes"
+_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class FieldDifference(NamedTuple):
+    """A field with two values, as JSON. Empty: the field is missing."""
+
+    name: str
+    before: bytes
+    after: bytes
+
+
+class GraphSchema:
+    """Which records are vertices and edges, in any of the given definitions of one database."""
+
+    def __init__(self, *schemas: DatabaseSchema) -> None:
+        self.vertex_clusters: set[int] = set()
+        # The part of a bag's name after the direction, by the record cluster of the edges.
+        self.edge_labels: dict[int, str] = {}
+        self._known_labels = {""}
+        for schema in schemas:
+            if "v" in schema.classes:
+                self.vertex_clusters.update(schema.list_class_clusters("V"))
+            if "e" in schema.classes:
+                self._known_labels |= schema.collect_class_with_descendants("E")
+                for cluster in schema.list_class_clusters("E"):
+                    class_name = schema.owners[cluster].name
+                    self.edge_labels[cluster] = "" if class_name == "E" else class_name
+
+    def is_vertex(self, record: Record) -> bool:
+        """Return whether a record is a vertex."""
+        return record.rid.cluster in self.vertex_clusters and record.kind is RecordKind.DOCUMENT
+
+    def is_edge(self, rid: RID) -> bool:
+        """Return whether an id is that of an edge."""
+        return rid.cluster in self.edge_labels
+
+    def is_bag(self, name: str, value: object) -> bool:
+        """Return whether a field of a vertex lists edges. A link named `in_charge` does not, without such a class."""
+        direction, separator, label = name.partition("_")
+        is_named_so = separator and direction in OPPOSITE_DIRECTIONS and to_lower_case(label) in self._known_labels
+        return bool(is_named_so) and can_hold_edges(value)
+
+    def find_ends(self, record: Record) -> dict[str, RID]:
+        """Return the ends of an edge by their directions. Other records have none."""
+        if not self.is_edge(record.rid) or record.kind is RecordKind.BLOB:
+            return {}
+        return {name: end for name in OPPOSITE_DIRECTIONS if isinstance(end := record.get(name), RID)}
+
+    def list_differences(self, before: Record, after: Record) -> list[FieldDifference]:
+        """Return the fields in which two states of a record differ, without bags."""
+
+        def is_bag_in_both(name: str) -> bool:
+            return all(self.is_bag(name, record[name]) for record in (before, after) if name in record)
+
+        is_vertex = self.is_vertex(before)
+        return [field for field in compare_fields(before, after) if not (is_vertex and is_bag_in_both(field.name))]
+
+
+def compare_fields(before: Record | None, after: Record) -> Iterator[FieldDifference]:
+    """Yield each field whose value or type differs. `before` is None for a missing record."""
+    if before is not None and before.body == after.body:
+        return
+    old_fields, new_fields = {} if before is None else _encode_fields(before), _encode_fields(after)
+    for name in {**new_fields, **old_fields}:
+        if old_fields.get(name) != new_fields.get(name):
+            yield FieldDifference(name, old_fields.get(name, (b"",))[0], new_fields.get(name, (b"",))[0])
+
+
+def _encode_fields(record: Record) -> dict[str, tuple[bytes, bytes]]:
+    """Return the JSON and the types of each field. SQL writes a whole record again, so its own bytes prove nothing."""
+    fields: dict[str, Any] = {"value": record.body} if record.kind is RecordKind.BLOB else record.document()
+    encoded = {}
+    for name, value in fields.items():
+        try:
+            column = _decode_raw_fields(encode_columns({"value": value}, where=str(record.rid)))
+            encoded[name] = bytes(column["value"]), bytes(column.get(_FIELD_TYPES, b""))
+        except InvalidDocument:
+            # Other clients can store values that this one cannot write.
+            encoded[name] = bytes(_decode_raw_fields(record.body)[name]), b""
+    return encoded
+
+
+def is_record_id(link: RID) -> bool:
+    """Return whether a record can have this id. OrientDB writes `#-1:-1` for a link without a target."""
+    return 0 <= link.cluster <= MAX_CLUSTER_ID and 0 <= link.position <= MAX_POSITION
+
+
+def list_link_targets(record: Record) -> list[RID]:
+    """Return the ids that a record links to, in any field and at any depth."""
+    if record.kind is RecordKind.BLOB or b"#" not in record.body:
+        return []
+    return list(filter(is_record_id, find_links(record.document())))
+
+
+class MutableVertex:
+    """A vertex whose bags can be changed. All other fields keep their bytes."""
+
+    def __init__(self, record: Record, graph: GraphSchema) -> None:
+        self._body = record.body
+        self._document = document = record.document()
+        self.bag_types = {name: type(value) for name, value in document.items() if graph.is_bag(name, value)}
+        # The links in the body.
+        self.stored_bags = {name: _list_bag_links(document[name]) for name in self.bag_types}
+        # How often each bag names each record.
+        self.bags = {name: Counter(links) for name, links in self.stored_bags.items()}
+
+    def accepts_links(self, name: str) -> bool:
+        """Return whether a field is a bag, or can become one."""
+        return name in self.bags or self._document.get(name) is None
+
+    def count_links(self, name: str, target: RID) -> int:
+        """Return how often a bag names a record."""
+        return self.bags[name][target] if name in self.bags else 0
+
+    def find_bag(self, direction: str, edge: RID) -> str | None:
+        """Return the name of a bag of this direction that names an edge."""
+        return next((name for name, bag in self.bags.items() if edge in bag and name.startswith(f"{direction}_")), None)
+
+    def set_link_count(self, name: str, target: RID, count: int) -> None:
+        """Let a bag name a record so many times."""
+        bag = self.bags.setdefault(name, Counter())
+        bag[target] = count
+        if not count:
+            del bag[target]
+
+    def replace_bags(self, other: MutableVertex | None) -> None:
+        """Replace the links of all bags by those of another state of this vertex. None: by no links."""
+        self.bags = {name: Counter() for name in self.bags}
+        if other is not None:
+            self.bags.update(other.bags)
+            self.bag_types = {**other.bag_types, **self.bag_types}
+
+    def encode(self, model: MutableVertex | None) -> bytes:
+        """Return the body. Changed bags get the types and the order of `model`, and further links come last."""
+        model = model or self
+        changed_bags = {}
+        for name, bag in self.bags.items():
+            if name in self.stored_bags and bag == Counter(self.stored_bags[name]):
+                continue
+            unplaced, links = bag.copy(), []
+            for link in model.stored_bags.get(name, ()):
+                if unplaced[link] > 0:
+                    unplaced[link] -= 1
+                    links.append(link)
+            links += unplaced.elements()
+            changed_bags[name] = _build_bag(model.bag_types.get(name) or self.bag_types.get(name), links)
+        return _replace_fields(self._body, changed_bags) if changed_bags else self._body
+
+
+def _list_bag_links(value: Any) -> list[RID]:
+    return list(filter(is_record_id, find_links(value)))
+
+
+def _build_bag(bag_type: type | None, links: list[RID]) -> object:
+    # OrientDB before 1.7 stored edges in sets, and a single edge as a link.
+    if bag_type is RID and len(links) == 1:
+        return links[0]
+    if bag_type is LinkSet and len(set(links)) == len(links):
+        return LinkSet(links)
+    return LinkList(links) if bag_type is LinkList else LinkBag(links)
+
+
+def _replace_fields(body: bytes, values: dict[str, object]) -> bytes:
+    fields, new_fields = _decode_raw_fields(body), _decode_raw_fields(encode_document(values))
+    old_types = msgspec.json.decode(fields.pop(_FIELD_TYPES, b"null"))
+    types = old_types.split(",") if isinstance(old_types, str) else []
+    types = [entry for entry in types if entry and entry.partition("=")[0] not in values]
+    types.append(msgspec.json.decode(new_fields.pop(_FIELD_TYPES)))
+    return msgspec.json.encode({**fields, **new_fields, _FIELD_TYPES: ",".join(types)})

@@ -1,0 +1,298 @@
+"""The lists of a recovery, in a temporary SQLite database. So a part of any size needs little memory.
+
+SQLite keeps a small database in memory. A large one gets a file in TMPDIR without a name, so nothing remains after a
+crash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+import struct
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Any, TypeVar
+
+from quiesce.errors import DiskFailed, DiskOutOfSpace
+from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
+from quiesce.records import RID, Record, RecordKind
+from quiesce.v1.recovery_pb2 import RecordAction
+from quiesce_core.recovery.planning import PartTask, PlannedChange, PlanNote, WantedLink, WantedRecord, WritePlan
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
+
+Item = TypeVar("Item")
+# The bytes of ids sort like the ids.
+_ID = struct.Struct(">HQ")
+_IDS_PER_QUERY = 500
+_TABLES = """
+PRAGMA journal_mode = OFF;
+PRAGMA temp_store = FILE;
+PRAGMA cache_size = -32768;
+-- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
+CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
+CREATE TABLE wanted (id BLOB PRIMARY KEY, version, kind, body, selected, depth, is_edge);
+CREATE INDEX wanted_by_depth ON wanted (is_edge, depth, id);
+CREATE TABLE links (vertex, bag, target, times, needed DEFAULT 0, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
+-- The wanted records that need a write. Those with the same `turn` above 0 need the same write.
+CREATE TABLE needed (id BLOB PRIMARY KEY, turn DEFAULT 0) WITHOUT ROWID;
+CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
+CREATE TABLE notes (id, action, detail, PRIMARY KEY (action, id)) WITHOUT ROWID;
+-- The keys of unique indexes that changed records get or lose.
+CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
+"""
+
+
+@contextlib.contextmanager
+def open_worksheet() -> Iterator[Worksheet]:
+    """Provide an empty worksheet.
+
+    Raises:
+        DiskFailed: its file cannot be written.
+    """
+    try:
+        with contextlib.closing(sqlite3.connect("")) as connection:
+            connection.executescript(_TABLES)
+            yield Worksheet(connection)
+    except sqlite3.OperationalError as error:
+        error_class = DiskOutOfSpace if error.sqlite_errorcode == sqlite3.SQLITE_FULL else DiskFailed
+        raise error_class(operation="planning the recovery", path=tempfile.gettempdir(), detail=error) from error
+
+
+class Worksheet:
+    """What a recovery wants, and what it changes. While a method yields from a table, do not change that table."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._execute = connection.execute
+        self._execute_many = connection.executemany
+
+    # --- the records to read
+
+    def request_records(self, ids: Iterable[RID], depth: int, *, selected: bool = False) -> None:
+        """Note records to read from the recovery point, unless they are wanted already."""
+        self._execute_many(
+            "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM wanted WHERE id = ?1)"
+            " ON CONFLICT (id) DO UPDATE SET depth = min(depth, excluded.depth)",
+            ((_ID.pack(*rid), depth, selected) for rid in ids),
+        )
+
+    def list_requested_pages(self) -> set[tuple[int, int]]:
+        """Return the record cluster and the number of each page with requested records."""
+        ids = (_ID.unpack(key) for (key,) in self._execute("SELECT id FROM requested"))
+        return {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
+
+    def find_requests(self, first: RID, last: RID) -> dict[RID, tuple[int, bool]]:
+        """Return the depth of each requested record in a range, and whether it is selected."""
+        rows = self._execute("SELECT * FROM requested WHERE id BETWEEN ? AND ?", (_ID.pack(*first), _ID.pack(*last)))
+        return {_unpack_id(key): (depth, bool(selected)) for key, depth, selected in rows}
+
+    def clear_requests(self) -> None:
+        """Forget all requested records."""
+        self._execute("DELETE FROM requested")
+
+    # --- tasks
+
+    def add_wanted_records(self, records: Iterable[tuple[WantedRecord, int, bool]]) -> None:
+        """Add records, each with its depth and whether it is an edge."""
+        self._execute_many(
+            "INSERT OR IGNORE INTO wanted VALUES (?, ?, ?, ?, ?, ?, ?)",
+            ((*_pack_record(wanted.record), wanted.selected, depth, is_edge) for wanted, depth, is_edge in records),
+        )
+
+    def add_wanted_links(self, links: Iterable[WantedLink]) -> None:
+        """Add links of bags."""
+        self._execute_many(
+            "INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, 0)", ((*_pack_link(link), link.times) for link in links)
+        )
+
+    def find_wanted(self, rid: RID) -> Record | None:
+        """Return a wanted record."""
+        row = self._execute("SELECT id, version, kind, body FROM wanted WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        return None if row is None else _unpack_record(*row)
+
+    def count_wanted(self, *, only_selected: bool = False) -> int:
+        """Return the number of wanted records."""
+        return self._count("SELECT count(*) FROM wanted WHERE selected >= ?", only_selected)
+
+    def list_wanted_clusters(self) -> set[int]:
+        """Return the record clusters with wanted records."""
+        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM wanted")}
+
+    def read_wanted_records(self, depth: int, *, edges: bool) -> Iterator[list[WantedRecord]]:
+        """Yield the wanted edges, or the other wanted records, of one depth in batches."""
+        rows = self._execute("SELECT * FROM wanted WHERE is_edge = ? AND depth = ? ORDER BY id", (edges, depth))
+        return batch_items(map(_unpack_wanted, rows), measure_task_bytes)
+
+    def read_tasks(self) -> Iterator[list[PartTask]]:
+        """Yield all tasks in batches, in the order that the planner needs."""
+        records = map(_unpack_wanted, self._execute("SELECT * FROM wanted ORDER BY is_edge, depth, id"))
+        yield from batch_items(records, measure_task_bytes)
+        yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")), measure_task_bytes)
+
+    def mark_needed(self, tasks: Sequence[PartTask]) -> None:
+        """Note that some tasks need a write. This is allowed during `read_tasks`."""
+        ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, WantedRecord))
+        self._execute_many("INSERT INTO needed (id) VALUES (?)", ids)
+        links = (_pack_link(task) for task in tasks if isinstance(task, WantedLink))
+        self._execute_many("UPDATE links SET needed = 1 WHERE (vertex, bag, target) = (?, ?, ?)", links)
+
+    def count_needed(self) -> int:
+        """Return the number of tasks that need a write."""
+        return self._count("SELECT (SELECT count(*) FROM needed) + (SELECT count(*) FROM links WHERE needed)")
+
+    def set_write_order(self, groups: Iterable[Iterable[RID]]) -> None:
+        """Let some records be written in this order, after the others. The records of a group share a write."""
+        self._execute_many(
+            "UPDATE needed SET turn = ? WHERE id = ?",
+            ((turn, _ID.pack(*rid)) for turn, group in enumerate(groups, 1) for rid in group),
+        )
+
+    def read_needed_tasks(self) -> Iterator[list[list[PartTask]]]:
+        """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
+        rows = self._execute("SELECT wanted.*, turn FROM needed JOIN wanted USING (id) ORDER BY is_edge, turn, id")
+        groups: Iterator[list[PartTask]] = (
+            list(map(_unpack_wanted, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
+        )
+        yield from batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
+        links = self._execute("SELECT * FROM links WHERE needed")
+        yield from batch_items([_unpack_link(row)] for row in links)
+
+    # --- changes
+
+    def add_plan(self, plan: WritePlan) -> None:
+        """Add the changes and notes of a write. A record that changes again keeps its first action and old state."""
+        self._execute_many(
+            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body",
+            (
+                (*_pack_record(after), action, *((None, None) if before is None else (before.version, before.body)))
+                for action, before, after in plan.changes
+            ),
+        )
+        self.add_notes(plan.notes)
+
+    def add_notes(self, notes: Iterable[PlanNote]) -> None:
+        """Add notes. A record keeps its first note for each action."""
+        rows = ((_ID.pack(*rid), action, detail) for rid, action, detail in notes)
+        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?)", rows)
+
+    def clear_changes(self) -> None:
+        """Forget all changes."""
+        self._execute("DELETE FROM changes")
+
+    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[Record]:
+        """Yield the new states of the records among `ids` that have a change."""
+        for keys in batch_items((_ID.pack(*rid) for rid in ids), max_count=_IDS_PER_QUERY):
+            query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({','.join('?' * len(keys))})"  # noqa: S608
+            yield from (_unpack_record(*row) for row in self._execute(query, keys))
+
+    def read_changes(self) -> Iterator[list[PlannedChange]]:
+        """Yield all changes in batches, in the order of their ids."""
+        changes = (
+            PlannedChange(
+                action,
+                None if old_body is None else _unpack_record(key, old_version, kind, old_body),
+                _unpack_record(key, version, kind, body),
+            )
+            for key, version, kind, body, action, old_version, old_body in self._execute(
+                "SELECT * FROM changes ORDER BY id"
+            )
+        )
+        return batch_items(
+            changes, lambda change: len(change.after.body) + len(change.before.body if change.before else b"")
+        )
+
+    def list_changed_clusters(self) -> set[int]:
+        """Return the record clusters with changes."""
+        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM changes")}
+
+    def read_notes(self, action: RecordAction.ValueType) -> Iterator[PlanNote]:
+        """Yield the notes with one action, in the order of their ids."""
+        rows = self._execute("SELECT id, detail FROM notes WHERE action = ? ORDER BY id", (action,))
+        return (PlanNote(_unpack_id(key), action, detail) for key, detail in rows)
+
+    def count_action(self, action: RecordAction.ValueType) -> int:
+        """Return the number of changes or notes with an action."""
+        return self._count(
+            "SELECT (SELECT count(*) FROM changes WHERE action = ?1) + (SELECT count(*) FROM notes WHERE action = ?1)",
+            action,
+        )
+
+    # --- unique keys
+
+    def add_unique_keys(self, rid: RID, index_name: str, keys: Iterable[bytes], *, claimed: bool) -> None:
+        """Note keys that a record gets or loses."""
+        rows = ((key, claimed, _ID.pack(*rid), index_name) for key in keys)
+        self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
+
+    def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
+        """Yield an index, a record, and another record that gets the same key."""
+        rows = self._execute(
+            "SELECT index_name, max(id), min(id) FROM unique_keys WHERE is_claimed GROUP BY key HAVING count(*) > 1"
+        )
+        return ((index_name, _unpack_id(key), _unpack_id(other_key)) for index_name, key, other_key in rows)
+
+    def read_key_handovers(self) -> Iterator[tuple[RID, RID]]:
+        """Yield each record that gets a key, with the record that loses it."""
+        rows = self._execute(
+            "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
+            " WHERE new.is_claimed AND NOT old.is_claimed"
+        )
+        return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
+
+    def read_new_keys(self) -> Iterator[tuple[str, list[tuple[bytes, RID]]]]:
+        """Yield the keys that a record gets and no changed record loses, in batches of one index."""
+        rows = self._execute("SELECT index_name, key, min(id) FROM unique_keys GROUP BY key HAVING min(is_claimed)")
+        for index_name, index_rows in groupby(rows, key=lambda row: row[0]):
+            # As JSON, a key can be six times as long.
+            for claims in batch_items(
+                ((key, _unpack_id(rid)) for _, key, rid in index_rows), lambda claim: 8 * len(claim[0])
+            ):
+                yield index_name, claims
+
+    def _count(self, query: str, *values: object) -> int:
+        return int(self._execute(query, values).fetchone()[0])
+
+
+def batch_items(
+    items: Iterable[Item], measure_bytes: Callable[[Item], int] = lambda _: 0, *, max_count: int = 0
+) -> Iterator[list[Item]]:
+    """Yield items in batches of the size of one step, or of `max_count` items."""
+    batch: list[Item] = []
+    size_bytes = 0
+    for item in items:
+        batch.append(item)
+        size_bytes += measure_bytes(item)
+        if len(batch) >= (max_count or RECOVERY_STEP_RECORDS) or size_bytes >= RECOVERY_STEP_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch
+
+
+def measure_task_bytes(task: PartTask) -> int:
+    """Return the size of the body that a task holds."""
+    return len(task.record.body) if isinstance(task, WantedRecord) else 0
+
+
+def _unpack_id(key: bytes) -> RID:
+    return RID(*_ID.unpack(key))
+
+
+def _pack_record(record: Record) -> tuple[bytes, int, int, bytes]:
+    return _ID.pack(*record.rid), record.version, int(record.kind), record.body
+
+
+def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> Record:
+    return Record(_unpack_id(key), version, RecordKind(kind), body)
+
+
+def _unpack_wanted(row: tuple[Any, ...]) -> WantedRecord:
+    return WantedRecord(_unpack_record(*row[:4]), bool(row[4]))
+
+
+def _pack_link(link: WantedLink) -> tuple[bytes, str, bytes]:
+    return _ID.pack(*link.vertex), link.bag, _ID.pack(*link.target)
+
+
+def _unpack_link(row: tuple[Any, ...]) -> WantedLink:
+    return WantedLink(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3])

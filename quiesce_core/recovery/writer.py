@@ -1,0 +1,225 @@
+"""Does the tasks of a worksheet: first as a draft, which changes nothing, and then in the cluster.
+
+Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
+that were read just before it, and expects their versions. If another client was faster, the write is planned again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from itertools import chain
+
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    AnswerTooLarge,
+    BatchTooLarge,
+    ConstraintViolated,
+    DuplicateKey,
+    RecoveryContended,
+    StaleVersion,
+    UnknownRecord,
+)
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_WRITE_ATTEMPTS
+from quiesce.records import RID, Record, expect
+from quiesce.v1 import record_pb2
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_CONFLICT
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
+from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
+from quiesce_core.schema.database_schema import DatabaseSchema
+
+# The tasks of one group share a write.
+TaskGroups = Sequence[Sequence[PartTask]]
+# The live records that one write may be planned from. Decoded, they take several times as much memory.
+_MAX_READ_BYTES = 2 * BATCH_BYTES
+# Many links of bags may change few records. This limits their memory.
+_MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
+_MAX_PAUSE_S = 0.2
+
+
+class LiveDatabase:
+    """The database in the cluster. `schema` is its definition at the start of the recovery."""
+
+    def __init__(self, client: AsyncClient, schema: DatabaseSchema) -> None:
+        self.client = client
+        self.schema = schema
+
+    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
+        """Yield the records that exist, in parts that fit into one answer."""
+        chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
+        while chunks:
+            chunk = chunks.pop()
+            try:
+                records = await self.client.get(self.schema.name, chunk)
+            except AnswerTooLarge:
+                chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
+            else:
+                yield records
+
+    async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
+        """Return the ids without a record."""
+        missing = set(ids)
+        async for records in self.read_records(missing):
+            missing.difference_update(records)
+        return missing
+
+
+class PartWriter:
+    """Plans and applies the writes of a recovery.
+
+    A record that is put back gets a version that is at least `version_jump` above that of the wanted record.
+    """
+
+    def __init__(
+        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt, *, version_jump: int
+    ) -> None:
+        self._live = live
+        self._sheet = sheet
+        self._rules = rules
+        self._attempt = attempt
+        self._version_jump = version_jump
+        # The number of writes that the cluster has applied.
+        self.write_count = 0
+
+    async def draft_changes(self) -> None:
+        """Fill the worksheet with the changes and notes of all tasks, and mark the tasks that need a write."""
+
+        async def draft_write(tasks: list[PartTask]) -> None:
+            plan = await self._plan_write(tasks, on_draft=True)
+            self._sheet.add_plan(plan)
+            self._sheet.mark_needed(plan.effective_tasks)
+
+        done, total = 0, self._sheet.count_wanted()
+        for tasks in self._sheet.read_tasks():
+            self._attempt.report_progress("compare", min(done, total), total)
+            await _run_in_parts(draft_write, [[task] for task in tasks])
+            done += len(tasks)
+
+    async def fits_one_write(self) -> bool:
+        """Return whether one write can hold all changes of the draft."""
+        if self._sheet.count_needed() > _MAX_ATOMIC_TASKS:
+            return False
+        tasks: list[PartTask] = []
+        size_bytes = 0
+        for groups in self._sheet.read_needed_tasks():
+            tasks += (batch := list(chain.from_iterable(groups)))
+            size_bytes += sum(map(measure_task_bytes, batch))
+            if size_bytes > _MAX_READ_BYTES:
+                return False
+        try:
+            await self._plan_write(tasks, on_draft=False)
+        except BatchTooLarge:
+            return False
+        return True
+
+    async def write_changes(self, *, atomic: bool) -> None:
+        """Do the needed tasks in the cluster. Afterwards the worksheet has the changes that were written.
+
+        Raises:
+            RecoveryContended: other clients have changed the records since the draft, or keep changing them.
+        """
+        self._sheet.clear_changes()
+        batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
+        done, total = 0, self._sheet.count_needed()
+        if atomic and total:
+            batches = [[[task for groups in batches for group in groups for task in group]]]
+        for groups in batches:
+            self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
+            await _run_in_parts(self._write_with_retries, groups)
+            done += sum(map(len, groups))
+
+    async def _write_with_retries(self, tasks: list[PartTask]) -> None:
+        for number in range(RECOVERY_WRITE_ATTEMPTS):
+            await asyncio.sleep(random.uniform(0, min(0.01 * number, _MAX_PAUSE_S)))  # noqa: S311
+            await self._attempt.check_ownership()
+            plan = await self._plan_write(tasks, on_draft=False)
+            for note in plan.notes:
+                if note.action == RECORD_ACTION_CONFLICT:
+                    raise RecoveryContended(detail=f"{note.rid} differs from the snapshot now")
+            try:
+                await self._apply_plan(plan)
+            except (StaleVersion, UnknownRecord) as error:
+                contended_rid = error.fields["rid"]
+            else:
+                self._sheet.add_plan(plan)
+                return
+        raise RecoveryContended(detail=f"{contended_rid} changed during the last of {RECOVERY_WRITE_ATTEMPTS} attempts")
+
+    async def _apply_plan(self, plan: WritePlan) -> None:
+        if not plan.changes:
+            return
+        operations = [expect(record.rid, version=record.version) for record in plan.expected]
+        for _, before, after in plan.changes:
+            put = record_pb2.Put(
+                cluster=after.rid.cluster,
+                position=after.rid.position,
+                kind=record_pb2.RecordKind.ValueType(after.kind),
+                body=after.body,
+                expected_version=0 if before is None else before.version,
+                min_version=after.version + self._version_jump,
+                database_id=self._live.schema.id,
+            )
+            operations.append(record_pb2.Operation(put=put))
+        hit_failpoint("recovery.part.write.before")
+        try:
+            await self._live.client.write(self._live.schema.name, operations)
+        except DuplicateKey as error:
+            # The messages of these errors have values, which the user may not be allowed to read.
+            detail = "{rid} has taken a key of the unique index `{index}`".format_map(error.fields)
+            raise RecoveryContended(detail=detail) from None
+        except ConstraintViolated as error:
+            detail = "a record no longer fits property `{property}` of class `{class_name}`".format_map(error.fields)
+            raise RecoveryContended(detail=detail) from None
+        self.write_count += 1
+        hit_failpoint("recovery.part.write.after")
+
+    async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
+        """Read the records for some tasks, and plan their write. With `on_draft`, earlier drafts count as written.
+
+        Raises:
+            BatchTooLarge: the tasks do not fit into one write.
+        """
+        records: dict[RID, Record] = {}
+        read_ids: set[RID] = set()
+        size_bytes = 0
+        while ids := list_ids_to_read(tasks, records, self._rules.graph) - read_ids:
+            read_ids |= ids
+            async with contextlib.aclosing(self._read_records(ids, on_draft=on_draft)) as answers:
+                async for record in answers:
+                    records[record.rid] = record
+                    size_bytes += len(record.body)
+                    if size_bytes > _MAX_READ_BYTES:
+                        raise BatchTooLarge(size=size_bytes, unit="bytes to read", limit=_MAX_READ_BYTES)
+        plan = plan_write(tasks, records, self._rules)
+        if (count := len(plan.changes) + len(plan.expected)) > BATCH_OPERATIONS:
+            raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+        if (size_bytes := sum(len(change.after.body) for change in plan.changes)) > BATCH_BYTES:
+            raise BatchTooLarge(size=size_bytes, unit="bytes", limit=BATCH_BYTES)
+        return plan
+
+    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[Record]:
+        drafted_ids = set()
+        for record in self._sheet.read_changed_records(ids) if on_draft else ():
+            drafted_ids.add(record.rid)
+            yield record
+        async with contextlib.aclosing(self._live.read_records(ids - drafted_ids)) as answers:
+            async for records in answers:
+                for record in records.values():
+                    yield record
+
+
+async def _run_in_parts(run: Callable[[list[PartTask]], Awaitable[None]], groups: TaskGroups) -> None:
+    """Run the tasks of some groups together. If they are too many for one write, run each half by itself."""
+    try:
+        await run(list(chain.from_iterable(groups)))
+    except BatchTooLarge:
+        if len(groups) == 1:
+            raise
+    else:
+        return
+    await _run_in_parts(run, groups[: len(groups) // 2])
+    await _run_in_parts(run, groups[len(groups) // 2 :])

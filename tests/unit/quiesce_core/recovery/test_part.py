@@ -1,0 +1,376 @@
+"""The recovery of a part, on the real state machine: each kind of accident, and each reason to refuse."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from quiesce.errors import (
+    DamagedObject,
+    FailedAfterChange,
+    InvalidRequest,
+    InvalidSchemaChange,
+    NotInSnapshot,
+    PartOfOtherDatabase,
+    RecordsConflict,
+    RecordsViolateSchema,
+    RecoveryContended,
+    StaleVersion,
+)
+from quiesce.records import RID, LinkBag, create, create_blob, delete, update
+from quiesce.v1 import database_pb2 as db
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport, PlannedRecord
+from quiesce_core.recovery import checks, worksheet, writer
+from quiesce_core.recovery.checks import find_strong_components
+from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
+from tests.unit.nodes.offline.restored import restore_replica
+from tests.unit.nodes.state import entries
+from tests.unit.quiesce_core.recovery.replica_client import Site
+
+ADA, BOB, CY = (RID(6, position) for position in range(3))
+ADA_KNOWS_BOB, CY_KNOWS_ADA = RID(7, 0), RID(7, 1)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """Cy knows Ada, and Ada knows Bob. Names are unique."""
+    site = Site(tmp_path)
+    site.sql(
+        "CREATE CLASS Person EXTENDS V",
+        "CREATE CLASS Knows EXTENDS E",
+        "CREATE PROPERTY Person.name STRING",
+        "CREATE INDEX Person.name UNIQUE",
+        *(f"CREATE VERTEX Person SET name = '{name}', age = 30" for name in ("Ada", "Bob", "Cy")),
+        f"CREATE EDGE Knows FROM {ADA} TO {BOB}",
+        f"CREATE EDGE Knows FROM {CY} TO {ADA}",
+    )
+    yield site
+    site.close()
+
+
+def limit_writes(monkeypatch: pytest.MonkeyPatch, operations: int) -> None:
+    """Make one write so small that a few records need several."""
+    monkeypatch.setattr(writer, "BATCH_OPERATIONS", operations)
+    monkeypatch.setattr(checks, "BATCH_OPERATIONS", operations)
+    monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", operations)
+
+
+def read_documents(site: Site) -> dict[RID, Any]:
+    return {rid: record.document() for rid, record in site.read_all().items()}
+
+
+def test_a_vertex_comes_back_with_its_edges_and_newer_edges_stay(site: Site) -> None:
+    point, old = site.back_up(), site.read(ADA)
+    site.sql(f"UPDATE {ADA} SET age = 31")
+    seen_version = site.read(ADA).version
+    newer = site.sql(f"DELETE VERTEX {ADA}", f"CREATE EDGE Knows FROM {CY} TO {BOB}", f"UPDATE {BOB} SET age = 40")
+    assert site.recover(point, ADA) == PartReport(selected=1, put_back=3, relinked=2, atomic=True)
+    assert (site.write_count, site.find_problems()) == (1, set())
+    assert site.read(ADA).body == old.body
+    assert (site.read(BOB)["age"], site.read(BOB)["in_Knows"]) == (40, [newer, ADA_KNOWS_BOB])
+    assert site.read(ADA).version > seen_version
+    with pytest.raises(StaleVersion):
+        site.write([update(ADA, old.body, expected_version=seen_version)])
+    assert site.recover(point, "Person", on_conflict="skip") == PartReport(selected=3, skipped=1, atomic=True)
+
+
+def test_an_end_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
+    site.write([update(BOB, b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001}')])
+    point = site.back_up()
+    site.write([delete(ADA_KNOWS_BOB)])
+    site.recover(point, ADA_KNOWS_BOB)
+    assert site.read(BOB).body == (
+        b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001,'
+        b'"in_Knows":["#7:0"],"@fieldTypes":"in_Knows=g"}'
+    )
+
+
+def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site: Site) -> None:
+    point, old = site.back_up(), read_documents(site)
+    site.sql(f"DELETE VERTEX [{ADA}, {BOB}]")
+    site.recover(point, ADA, dry_run=True)
+    assert (site.changes[0].action, site.changes[0].detail) == (RECORD_ACTION_OMIT, "its end #6:1 is missing")
+    assert site.recover(point, ADA) == PartReport(selected=1, put_back=2, relinked=1, omitted=1, atomic=True)
+    assert not site.find_problems()
+    site.recover(point, ADA, with_links=1)
+    assert read_documents(site) == old
+
+
+def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Site) -> None:
+    [(picture, _)] = site.write([create_blob(b"\xff#", cluster=3)])
+    site.sql("CREATE CLASS Note")
+    [(second, _)] = site.write([create({"inner": {"file": [picture]}, "author": ADA}, class_name="Note")])
+    first = site.sql(f"INSERT INTO Note SET next = {second}")
+    point = site.back_up()
+    site.sql("DELETE FROM Note", f"UPDATE {ADA} SET age = 31")
+    site.write([delete(picture)])
+    for depth, put_back, dangling_links in ((0, 1, 1), (1, 2, 1), (2, 3, 0), (2**32 - 1, 3, 0)):
+        report = site.recover(point, first, with_links=depth, on_conflict="overwrite", dry_run=True)
+        assert report == PartReport(selected=1, put_back=put_back, dangling_links=dangling_links, atomic=True)
+    site.recover(point, first, with_links=2)
+    assert site.read(picture).body == b"\xff#"
+
+
+def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapshot(site: Site) -> None:
+    point = site.back_up()
+    site.sql("UPDATE Person SET age = 0")
+    with pytest.raises(RecordsConflict, match="3 records"):
+        site.recover(point, "Person")
+    options: dict[str, Any] = {"where": "age = 30 AND name <> 'Cy' -- not Cy", "on_conflict": "overwrite"}
+    site.recover(point, "person", **options, dry_run=True)
+    assert [(change.action, *change.fields) for change in site.changes][1:] == [
+        (RECORD_ACTION_OVERWRITE, PlannedRecord.Field(name="age", before="0", after="30"))
+    ]
+    assert site.recover(point, "person", **options) == PartReport(selected=2, overwritten=2, atomic=True)
+    assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 30, 0]
+
+
+def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: Site) -> None:
+    site.sql(f"UPDATE {ADA} SET in_charge = {BOB}")
+    point, old = site.back_up(), read_documents(site)
+    site.sql(f"UPDATE {ADA} SET in_charge = {CY}")
+    site.recover(point, ADA, on_conflict="overwrite")
+    assert read_documents(site) == old
+
+
+def test_dropped_classes_come_back_with_their_schema_and_ids(site: Site) -> None:
+    site.sql(
+        "CREATE CLASS Base ABSTRACT",
+        "CREATE PROPERTY Base.code INTEGER (MANDATORY TRUE)",
+        "CREATE INDEX Base.code UNIQUE",
+        "CREATE CLASS `Order` EXTENDS Base",
+        "CREATE CLASS Refund EXTENDS `Order`",
+        "INSERT INTO `Order` SET code = 1",
+    )
+    # Only an import brings such an index.
+    text_index = db.IndexDefinition(name="Order.text", type="FULLTEXT", class_name="Order")
+    site.alter_schema([db.SchemaChange(publish_cluster="order"), db.SchemaChange(create_index=text_index)])
+    point, old, definition = site.back_up(), read_documents(site), site.catalog.database
+    later = site.sql("INSERT INTO `Order` SET code = 2")
+    site.sql("DROP CLASS Refund", "DROP CLASS `Order`", "DROP CLASS Base")
+    report = site.recover(point, "Order")
+    assert (report.put_back, list(report.created_classes)) == (1, ["Base", "Order", "Refund"])
+    assert (read_documents(site), site.catalog.database.classes) == (old, definition.classes)
+    assert [index.name for index in site.catalog.database.indexes] == [index.name for index in definition.indexes]
+    assert len(site.replica.read_index("Base.code")) == 1
+    assert site.sql("INSERT INTO `Order` SET code = 3") > later
+
+
+def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> None:
+    point = site.back_up()
+    newer_edge = site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    dan = site.sql("DROP CLASS Person UNSAFE", "CREATE CLASS Person EXTENDS V", "CREATE VERTEX Person SET name = 'Dan'")
+    site.recover(point, "Person")
+    assert [record.rid for batch in site.scan(class_name="Person") for record in batch] == [ADA, BOB, CY, dan]
+    assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
+
+
+def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
+    for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
+        document = site.read(rid).document()
+        site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])})])
+    point, old = site.back_up(), read_documents(site)
+    site.sql(f"DELETE VERTEX {ADA}")
+    site.recover(point, ADA)
+    assert read_documents(site) == old
+
+
+@pytest.mark.parametrize(
+    ("accident", "problem"),
+    [
+        ("CREATE VERTEX Person SET name = 'Ada'", "#6:3 has its key in the unique index `Person.name` now"),
+        ("CREATE PROPERTY Person.mail STRING (MANDATORY TRUE)", "property `mail` of class `Person`"),
+        ("ALTER PROPERTY Person.name MAX 2", "property `name` of class `Person`"),
+    ],
+)
+def test_todays_schema_is_checked_first_and_errors_have_no_values(site: Site, accident: str, problem: str) -> None:
+    point = site.back_up()
+    site.sql(f"DELETE VERTEX {ADA}", accident)
+    for dry_run in (True, False):
+        with pytest.raises(RecordsViolateSchema, match=problem) as error:
+            site.recover(point, ADA, dry_run=dry_run)
+        assert ("Ada" in str(error.value), site.write_count) == (False, 0)
+
+
+def test_two_records_cannot_get_the_same_new_key(site: Site) -> None:
+    point = site.back_up()
+    site.sql(
+        *(f"UPDATE {rid} SET age = {rid.position}" for rid in (ADA, BOB, CY)),
+        "CREATE PROPERTY Person.age INTEGER",
+        "CREATE INDEX ages ON Person (age) UNIQUE",
+    )
+    with pytest.raises(RecordsViolateSchema, match="the same key in the unique index `ages`"):
+        site.recover(point, "Person", on_conflict="overwrite")
+
+
+def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
+    point = site.back_up()
+    site.sql("DROP CLASS Person UNSAFE")
+    index = db.IndexDefinition(name="Person.name", type="NOTUNIQUE", class_name="E", fields=[db.IndexField(name="n")])
+    site.alter_schema([db.SchemaChange(create_index=index)])
+    with pytest.raises(InvalidSchemaChange, match=r"Person\.name"):
+        site.recover(point, "Person", dry_run=True)
+
+
+@pytest.mark.parametrize(("circle", "fits"), [(4, True), (5, False)])
+def test_records_that_exchange_keys_share_a_write(
+    site: Site, monkeypatch: pytest.MonkeyPatch, circle: int, fits: bool
+) -> None:
+    ids = [rid for rid, _ in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
+    point, old = site.back_up(), read_documents(site)
+    # Every fourth record is in a circle. The others form a chain, in which a record needs the key of a later one.
+    ring, line = ids[::4][:circle], [rid for rid in ids if rid not in ids[::4][:circle]]
+    names = dict(zip(ring, [old[rid]["name"] for rid in (*ring[1:], ring[0])], strict=True))
+    names |= zip(line, ["new", *(old[rid]["name"] for rid in line[:-1])], strict=True)
+    site.write([update(rid, {**old[rid], "name": name}) for rid, name in names.items()])
+    limit_writes(monkeypatch, 4)
+    if fits:
+        assert not site.recover(point, "Person", on_conflict="overwrite").atomic
+        assert read_documents(site) == old
+    else:
+        with pytest.raises(RecordsViolateSchema, match="one of 5 records that exchange unique keys"):
+            site.recover(point, "Person", on_conflict="overwrite")
+        assert not site.write_count
+
+
+def test_components_come_after_all_that_they_lead_to() -> None:
+    a, b, c, d, e = (RID(1, n) for n in range(5))
+    components = find_strong_components({a: [b], b: [c, d], c: [b], e: [a, d]})
+    assert list(map(sorted, components)) == [[d], [b, c], [a], [e]]
+
+
+def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) -> None:
+    point = site.back_up()
+    site.sql(f"DELETE VERTEX {ADA}")
+    accidents = [f"CREATE EDGE Knows FROM {BOB} TO {BOB}", f"DELETE VERTEX {CY}"]
+    site.before_write = lambda: accidents and site.sql(accidents.pop())  # type: ignore[assignment]
+    assert site.recover(point, ADA) == PartReport(selected=1, put_back=2, relinked=1, omitted=1, atomic=True)
+    assert (len(site.read(BOB)["in_Knows"]), site.find_problems()) == (2, set())
+
+
+def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
+    point = site.back_up()
+    site.write([delete(ADA_KNOWS_BOB)])
+    accidents = [delete(BOB)]
+    site.before_write = lambda: accidents and site.write([accidents.pop()])  # type: ignore[assignment]
+    assert site.recover(point, ADA_KNOWS_BOB) == PartReport(selected=1, omitted=1, atomic=True)
+
+
+@pytest.mark.parametrize("accident", [f"UPDATE {BOB} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
+def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.MonkeyPatch, accident: str) -> None:
+    monkeypatch.setattr(writer, "_MAX_PAUSE_S", 0)
+    point = site.back_up()
+    site.sql(f"DELETE VERTEX {ADA}")
+    site.before_write = lambda: site.sql(accident)  # type: ignore[assignment]
+    with pytest.raises(RecoveryContended) as error:
+        site.recover(point, ADA)
+    assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
+
+
+def test_a_failure_after_the_first_write_says_so(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    point = site.back_up()
+    site.sql("DELETE VERTEX Person")
+    limit_writes(monkeypatch, 3)
+    monkeypatch.setattr(worksheet, "RECOVERY_STEP_RECORDS", 1)
+    site.after_write = lambda: site.sql("CREATE VERTEX Person SET name = 'Cy'")  # type: ignore[assignment]
+    with pytest.raises(FailedAfterChange, match="Some records are recovered"):
+        site.recover(point, "Person")
+
+
+@pytest.mark.long
+def test_records_that_are_too_large_for_one_write_are_divided(site: Site) -> None:
+    site.sql("CREATE CLASS Note")
+    ids = [site.write([create({"text": "x" * (6 << 20)}, class_name="Note")])[0][0] for _ in range(3)]
+    point = site.back_up()
+    site.write([update(rid, {"@class": "Note", "text": "y" * (6 << 20)}) for rid in ids[:2]] + [delete(ids[2])])
+    report = site.recover(point, "Note", on_conflict="overwrite")
+    assert report == PartReport(selected=3, put_back=1, overwritten=2, atomic=False)
+
+
+def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.sql("CREATE CLASS Note")
+    ids = []
+    for page in range(5):
+        site.alter_schema([db.SchemaChange(reserve_ids=db.ReserveIds(cluster=8, next_position=page * PAGE_POSITIONS))])
+        ids += [rid for rid, _ in site.write([create({}, class_name="Note")] * 20)]
+    point, read_pages = site.back_up(), list[int]()
+    read_segments = point.read_segments
+
+    def note_pages(rows: Iterable[SegmentRow]) -> Any:
+        rows = list(rows)
+        read_pages.extend(row.page for row in rows if row.cluster != DATABASE_PAGE)
+        return read_segments(rows)
+
+    monkeypatch.setattr(point, "read_segments", note_pages)
+    site.write([delete(ids[0]), delete(ids[70])])
+    site.recover(point, ids[0], ids[70])
+    assert (read_pages, site.read_count < 10) == ([0, 3], True)
+
+
+def test_a_damaged_page_changes_nothing(site: Site, tmp_path: Path) -> None:
+    point = site.back_up()
+    site.sql("DELETE VERTEX Person")
+    row = next(row for row in point.table.rows if row.cluster == ADA_KNOWS_BOB.cluster)
+    [pack] = [path for path in (tmp_path / "repository" / "packs").rglob("*") if path.is_file()]
+    content = bytearray(pack.read_bytes())
+    content[row.offset + 10] ^= 1
+    pack.chmod(0o600)
+    pack.write_bytes(content)
+    with pytest.raises(DamagedObject):
+        site.recover(point, "Person")
+    assert not site.read_all()
+
+
+def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
+    point = site.back_up()
+    later = site.sql("CREATE CLASS Later", "INSERT INTO Later SET n = 1")
+    for part in ("Later", later, RID(6, 3)):
+        with pytest.raises(NotInSnapshot):
+            site.recover(point, ADA, part)
+    for parts, where in (((), ""), ((ADA,), "age = 30"), ((RID(70_000, 0),), "")):
+        with pytest.raises(InvalidRequest):
+            site.recover(point, *parts, where=where)
+
+
+def test_a_part_comes_only_from_the_same_database(site: Site) -> None:
+    point = site.back_up()
+    site.sql("DROP CLASS Knows UNSAFE", "CREATE CLUSTER again ID 7", "CREATE CLASS Other CLUSTER 7")
+    with pytest.raises(PartOfOtherDatabase, match="record cluster 7 belonged to class `Knows`"):
+        site.recover(point, "Knows")
+    site.replica.apply_ok(entries.command(drop_database=db.DropDatabaseRequest(name="people")))
+    with pytest.raises(PartOfOtherDatabase, match="has no database `people`"):
+        site.recover(point, ADA)
+    site.replica.apply_ok(entries.new_database())
+    with pytest.raises(PartOfOtherDatabase, match=r"created or replaced after the snapshot.*--as"):
+        site.recover(point, ADA)
+
+
+def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_path: Path) -> None:
+    earlier = site.back_up()
+    site.sql(f"UPDATE {ADA} SET age = 31")
+    seen_version = site.read(ADA).version
+    site.sql(f"DELETE VERTEX {ADA}")
+    restored = site.back_up()
+    site.sql("CREATE VERTEX Person SET name = 'Dan'")
+    abandoned = site.back_up()
+    site.close()
+    site.replica = restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id)
+    # A cluster that was set back with its disks keeps its id.
+    with pytest.raises(PartOfOtherDatabase, match="it was set back"):
+        site.recover(abandoned, ADA_KNOWS_BOB)
+    site.members.cluster_id = "c2"
+    with pytest.raises(PartOfOtherDatabase, match="of another cluster"):
+        site.recover(earlier, ADA)
+    site.members.ancestors.add(cluster_id="c1", index=restored.manifest.log_position.index)
+    site.sql("CREATE VERTEX Person SET name = 'Eve'")
+    with pytest.raises(PartOfOtherDatabase, match="newer than the one from which this cluster was restored"):
+        site.recover(abandoned, "Person", on_conflict="overwrite")
+    site.recover(earlier, ADA)
+    assert site.read(ADA).version > seen_version
+    earlier.manifest = msgspec.structs.replace(earlier.manifest, source=None)
+    with pytest.raises(PartOfOtherDatabase, match="from before cluster level 3"):
+        site.recover(earlier, ADA)
