@@ -60,6 +60,10 @@ UPLOAD_S = 3_600
 USERS = 1_000
 TOKENS = 100
 USER_DATABASES = 100
+# The assertions of one restore drill, the seconds for each, and the memory of the process that checks them.
+ASSERTIONS = 20
+ASSERTION_S = 1_800
+ASSERTION_MEMORY_BYTES = 2_048 * MEBIBYTE
 # Retention keeps a snapshot that is not copied yet until it is this many days old.
 COPY_WAIT_DAYS = 7
 # The entries in each chain of the audit log, and the days for which they are kept.

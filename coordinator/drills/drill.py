@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Mapping
+import textwrap
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, TypeVar
 
@@ -16,6 +17,7 @@ import msgspec
 import structlog
 
 from coordinator.backup.model import ClockReading, JobFailure
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, TemporaryCluster
 from coordinator.repositories.access import Repositories
 from coordinator.state.runs import ProgressFeed, RunRecorder
@@ -28,6 +30,7 @@ from quiesce.errors import (
     IndexNotRestored,
     QuiesceError,
 )
+from quiesce.limits import ASSERTION_S
 from quiesce.v1 import drill_pb2
 from quiesce.v1.drill_pb2 import DrillPart, DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import RestoreProgress
@@ -39,6 +42,7 @@ Result = TypeVar("Result")
 # After this process was suspended, a result and the end of its time limit may arrive together. The result takes
 # precedence.
 _GRACE_S = 0.1
+_SHOWN_QUERY_CHARACTERS = 200
 
 
 class DrillStep(StrEnum):
@@ -51,6 +55,8 @@ class DrillStep(StrEnum):
     RESTORE = "restore"
     # Wait until the node serves, and count its records.
     COUNT = "count"
+    # Check the assertions of the user, if there are any.
+    ASSERT = "assert"
     STOP = "stop"
     # Check the node's data directory.
     CHECK = "check"
@@ -147,6 +153,8 @@ class DrillTimeouts(msgspec.Struct, frozen=True):
     # Maximum time without progress, for RESTORE and CHECK.
     stall_ms: int = 120_000
     count_ms: int = 60_000
+    # For each assertion.
+    assert_ms: int = ASSERTION_S * 1000
     stop_ms: int = 30_000
     record_ms: int = 60_000
     clean_ms: int = 60_000
@@ -182,6 +190,7 @@ class RunningDrill:
         cluster: the temporary cluster.
         clock: returns the time.
         recorder: writes the state to the cluster.
+        assertions: what must be true in the restored data.
     """
 
     def __init__(
@@ -193,11 +202,13 @@ class RunningDrill:
         cluster: TemporaryCluster,
         clock: Callable[[], ClockReading],
         recorder: RunRecorder[Drill],
+        assertions: Sequence[DrillAssertion] = (),
     ) -> None:
         self.drill = drill
         self.recorder = recorder
         self.feed: ProgressFeed[DrillProgress] = ProgressFeed()
         self.task: asyncio.Task[None] | None = None
+        self._assertions = assertions
         self._timeouts = timeouts
         self._repositories = repositories
         self._cluster = cluster
@@ -266,10 +277,30 @@ class RunningDrill:
         self._reject_on_difference(
             find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
         )
+        assertion_error = await self._check_assertions()
         await self._run_step(DrillStep.STOP, cluster.stop())
         check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
         self._update_drill(links=check_result.links, dangling_links=check_result.dangling_links)
         self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
+        if assertion_error is not None:
+            # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
+            raise assertion_error
+
+    async def _check_assertions(self) -> DrillFailed | None:
+        """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
+        if not self._assertions:
+            return None
+        problems = await self._run_step(
+            DrillStep.ASSERT, self._cluster.check_assertions(self._assertions, self._report_progress)
+        )
+        failures = [
+            f"assertion `{textwrap.shorten(assertion.query, _SHOWN_QUERY_CHARACTERS)}` "
+            f"on database `{assertion.database}`: {problem}"
+            for assertion, problem in zip(self._assertions, problems, strict=True)
+            if problem
+        ]
+        more = f". {len(failures)} of {len(problems)} assertions have failed" if len(failures) > 1 else ""
+        return self.drill.build_step_error(failures[0] + more) if failures else None
 
     def _reject_on_difference(self, difference: str) -> None:
         if difference:

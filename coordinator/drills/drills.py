@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from coordinator.backup.model import ClockReading
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.drill import Drill, DrillOutcome, DrillTimeouts, RunningDrill
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from coordinator.repositories.access import Repositories
@@ -108,7 +109,15 @@ class RestoreDrills:
         for callback in self.on_ended:
             callback()
 
-    async def start(self, repository: str, snapshot_id: str, *, drill_id: str = "", policy: str = "") -> RunningDrill:
+    async def start(
+        self,
+        repository: str,
+        snapshot_id: str,
+        *,
+        drill_id: str = "",
+        policy: str = "",
+        assertions: Sequence[DrillAssertion] = (),
+    ) -> RunningDrill:
         """Start a drill. The drills of policies have an id already, `drill_id`.
 
         `latest` means the history of this cluster, if the repository has a snapshot of it.
@@ -139,13 +148,15 @@ class RestoreDrills:
                 # If `latest` cannot be resolved the request fails. That must not count as a failed drill.
                 lineage = Lineage.from_member_list(await self._client.admin.members())
                 snapshot_id = (await self._repositories.find_latest_in_history(repository, lineage)).snapshot_id
-            self._running = await self._create_drill(drill_id, repository, snapshot_id, policy)
+            self._running = await self._create_drill(drill_id, repository, snapshot_id, policy, assertions)
         finally:
             self._starting_id = ""
         self._running.task = asyncio.create_task(self._run_and_record_drill(self._running))
         return self._running
 
-    async def _create_drill(self, drill_id: str, repository: str, snapshot_id: str, policy: str) -> RunningDrill:
+    async def _create_drill(
+        self, drill_id: str, repository: str, snapshot_id: str, policy: str, assertions: Sequence[DrillAssertion]
+    ) -> RunningDrill:
         entries = await self._history.list_newest_first()
         await self._end_orphaned_drills(entries, include_own=False)
         for entry in entries:
@@ -174,6 +185,7 @@ class RestoreDrills:
             cluster=self._make_cluster(),
             clock=self._clock,
             recorder=recorder,
+            assertions=assertions,
         )
 
     async def _run_and_record_drill(self, running: RunningDrill) -> None:

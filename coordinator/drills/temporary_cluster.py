@@ -11,11 +11,14 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
+from coordinator.drills.assertions import AssertionTask, DrillAssertion
 from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (
@@ -230,6 +233,23 @@ class TemporaryCluster:
 
         return await self._run_while_node_alive(fetch_record_counts())
 
+    async def check_assertions(
+        self, assertions: Sequence[DrillAssertion], on_progress: Callable[[], None]
+    ) -> list[str]:
+        """Run assertions on the node, in a child process. Return for each why it has failed, or an empty string."""
+        task = msgspec.json.encode(AssertionTask(self._address, assertions))
+        child = await self._start_child_process(
+            "assertions", read_output=True, module=AssertionTask.__module__, stdin=task
+        )
+        problems: list[str] = []
+        async for line in child.read_lines():
+            problems.append(json.loads(line))
+            on_progress()
+        # The log of the process may quote records, so the result does not.
+        ending = f"its process {describe_exit_code(await child.wait())}"
+        self._children.remove(child)
+        return problems + [ending] * (len(assertions) - len(problems))
+
     async def stop(self) -> None:
         """Stop the node with SIGTERM."""
         node = self._children[-1]
@@ -273,14 +293,14 @@ class TemporaryCluster:
         assert self._directory is not None, "not started"  # noqa: S101
         return self._directory / "node"
 
-    async def _start_child_process(self, *arguments: str, read_output: bool = False) -> ChildCommand:
+    async def _start_child_process(self, *arguments: str, read_output: bool = False, **options: Any) -> ChildCommand:
         assert self._directory is not None, "not started"  # noqa: S101
         log_path = self._directory / f"{arguments[0]}.log"
 
         async def start_and_register() -> ChildCommand:
             assert self._directory is not None, "not started"  # noqa: S101
             child = await ChildCommand.start(
-                arguments, directory=self._directory, log_path=log_path, capture_stdout=read_output
+                arguments, directory=self._directory, log_path=log_path, capture_stdout=read_output, **options
             )
             self._children.append(child)
             return child

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import os
-import resource
 import sys
 import threading
 import time
@@ -42,8 +41,10 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryReport,
 )
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.daemon.child_process import limit_own_memory
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
+from quiesce_core.recovery.part import recover_part
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshot_file import open_snapshot_file
@@ -125,7 +126,8 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWrit
         point = await asyncio.to_thread(_open_point, task.source, request)
         # The coordinator does not know the snapshot in a file.
         request.snapshot_id = point.manifest.snapshot_id
-        return await recover_database(client, point, request, attempt)
+        recover = recover_part if request.HasField("selection") else recover_database
+        return await recover(client, point, request, attempt)
 
 
 async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
@@ -145,9 +147,7 @@ async def _run_task(task: RecoveryTask, events: _EventWriter) -> None:
 
 def main() -> None:
     """Run the task on standard input."""
-    hard_limit = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    if hard_limit == resource.RLIM_INFINITY or hard_limit > RECOVERY_MEMORY_BYTES:
-        resource.setrlimit(resource.RLIMIT_DATA, (RECOVERY_MEMORY_BYTES, RECOVERY_MEMORY_BYTES))
+    limit_own_memory(RECOVERY_MEMORY_BYTES)
     # Lines of the log must not get between the events.
     events = _EventWriter(os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())

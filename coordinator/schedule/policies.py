@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 
 from coordinator.backup.model import check_latency_budget
 from coordinator.backup.replicas import DrainMode
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.schedule.timetable import (
     CancelRun,
     MissedRunMode,
@@ -177,6 +178,7 @@ class BackupPolicySpec(ScheduleSpec):
     drain: DrainMode = DrainMode.AUTO
     # Its zone is always UTC. `rules` sets the zone of the policy.
     retention: RetentionSettings = field(default_factory=RetentionSettings)
+    assertions: tuple[DrillAssertion, ...] = ()
 
     def __post_init__(self) -> None:
         if not is_policy_name(self.name):
@@ -186,6 +188,11 @@ class BackupPolicySpec(ScheduleSpec):
             raise InvalidRequest(detail=f"a policy has {_MAX_REPOSITORIES} repositories at most")
         if len(set(self.repositories)) < len(self.repositories):
             raise InvalidRequest(detail="a repository is named twice. The copies need another one than the backups")
+        for assertion in self.assertions:
+            if self.databases and assertion.database not in self.databases:
+                raise InvalidRequest(
+                    detail=f"the policy has an assertion on `{assertion.database}`, but does not back it up"
+                )
         check_latency_budget(self.latency_budget_ms)
         ScheduleSpec.__post_init__(self)
 

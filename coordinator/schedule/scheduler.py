@@ -436,7 +436,13 @@ class Scheduler:
             self._locate(policy.spec.repository_names[0]),
             policy.drills.run_id if policy.drills else "",
         )
-        await self._drills.start(location, policy.last_snapshot_id, drill_id=drill_id, policy=policy.spec.name)
+        await self._drills.start(
+            location,
+            policy.last_snapshot_id,
+            drill_id=drill_id,
+            policy=policy.spec.name,
+            assertions=policy.spec.assertions,
+        )
 
     def _cancel_run(self, kind: RunKind, run_id: str, reason: str) -> None:
         if kind is RunKind.DRILL:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.backup.replicas import drain_from_message, drain_to_message
+from coordinator.drills.assertions import assertions_from_messages
 from coordinator.drills.drill import Drill, RunningDrill, drill_to_message
 from coordinator.drills.drills import RestoreDrills
 from coordinator.schedule.policies import (
@@ -93,6 +94,7 @@ def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
         if has_drill
         else None,
         retention=rules_from_message(message.retention),
+        assertions=assertions_from_messages(message.assertions),
         **schedule,
     )
 
@@ -165,6 +167,9 @@ def _spec_to_message(spec: BackupPolicySpec) -> policy_pb2.PolicySpec:
         drain=drain_to_message(spec.drain),
         drill=policy_pb2.Drill(schedule=_schedule_to_message(spec.drill)) if spec.drill else None,
         retention=rules_to_message(spec.retention),
+        assertions=[
+            drill_pb2.Assertion(database=assertion.database, query=assertion.query) for assertion in spec.assertions
+        ],
     )
 
 
@@ -262,6 +267,10 @@ class PoliciesService(PoliciesServicer):
     async def _to_message_with_warnings(self, policy: BackupPolicy) -> policy_pb2.Policy:
         """Return a policy with warnings about its settings."""
         message, retention_ms = self._to_message(policy), policy.spec.estimate_retention_ms(self._clock())
+        if policy.spec.assertions and policy.spec.drill is None:
+            message.warnings.append(
+                "only restore drills check assertions, and this policy schedules none. Add --drill-every"
+            )
         names = policy.spec.repository_names
         # All at once, because each repository that hangs takes its whole timeout.
         lock_days = await asyncio.gather(*(self._read_lock_days(self._locate(name)) for name in names))
@@ -294,7 +303,7 @@ class PoliciesService(PoliciesServicer):
             raise InvalidRequest(detail=f"two of the repositories are the same: {', '.join(locations)}")
         if len(set(spec.databases)) < len(spec.databases):
             raise InvalidRequest(detail="a database is listed twice")
-        for name in spec.databases:
+        for name in (*spec.databases, *(assertion.database for assertion in spec.assertions)):
             await self._policies.check_database(name)
 
     async def List(  # noqa: N802
@@ -396,10 +405,15 @@ class DrillsService(DrillsServicer):
         if request.policy:
             if request.repository or request.snapshot_id:
                 raise InvalidRequest(detail="a restore drill needs either a policy or a snapshot, not both")
+            if request.assertions:
+                raise InvalidRequest(detail="the restore drill of a policy checks the assertions of the policy")
             started_drill = await self._wait_for_drill_start(await self._scheduler.start_manual_drill(request.policy))
         else:
             snapshot_id = request.snapshot_id or LATEST
-            started_drill = await self._drills.start(self._locate(request.repository), snapshot_id)
+            assertions = assertions_from_messages(request.assertions)
+            started_drill = await self._drills.start(
+                self._locate(request.repository), snapshot_id, assertions=assertions
+            )
         if isinstance(started_drill, RunningDrill):
             async for progress in started_drill.feed.subscribe():
                 yield progress

@@ -717,20 +717,32 @@ class AsyncDrills(AsyncCoordinatorClient["drill_pb2_grpc.DrillsAsyncStub"]):
 
     _make_stub = drill_pb2_grpc.DrillsStub
 
-    def run(self, snapshot_id: str = "", *, repository: str = "", policy: str = "") -> AsyncIterator[DrillProgress]:
+    def run(
+        self,
+        snapshot_id: str = "",
+        *,
+        repository: str = "",
+        policy: str = "",
+        assertions: Sequence[drill_pb2.Assertion] = (),
+    ) -> AsyncIterator[DrillProgress]:
         """Start a restore drill and yield its progress. Closing the iterator does not stop the drill.
 
         Args:
             snapshot_id: the snapshot to restore; empty: the newest.
             repository: the repository of the snapshot; empty: the coordinator's default.
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
+            assertions: queries that must be true in the restored data. Each needs the right `read` in its database.
 
         Raises:
             DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
             DrillFailed, DamagedObject: the snapshot did not pass the drill; the error says why.
         """
         request = arguments.build_message(
-            drill_pb2.RunDrillRequest, snapshot_id=snapshot_id, repository=repository, policy=policy
+            drill_pb2.RunDrillRequest,
+            snapshot_id=snapshot_id,
+            repository=repository,
+            policy=policy,
+            assertions=assertions,
         )
         return self._stream_with_failover(
             lambda stub: stub.Run, request, "the drill", idempotency=Idempotency.NOT_IDEMPOTENT

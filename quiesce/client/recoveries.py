@@ -52,6 +52,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         with_links: int = 0,
         on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
         dry_run: bool = False,
+        change_limit: int = 0,
     ) -> AsyncIterator[RecoveryEvent]:
         """Start a recovery, and yield its events, also after a takeover. The last event has the report.
 
@@ -69,15 +70,17 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             classes: recover only the records of these classes. Without `classes`, `records` and `where`, the whole
                 database is recovered.
             records: recover only these records.
-            where: recover only the records that meet this SQL condition in the snapshot. It needs the right `read`.
+            where: of `classes`, only the records that meet this SQL condition in the snapshot. It needs `read`.
             with_links: also recover missing records that the selected ones link to, up to this depth.
             on_conflict: what to do with records of a part that exist and differ (default: fail).
             dry_run: change nothing. Callers with the right `read` get each change of a part as an event.
+            change_limit: in a dry run, yield only about so many changes; 0: all.
 
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
+            PartOfOtherDatabase, NotInSnapshot, RecordsConflict, RecordsViolateSchema: a part was refused.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
-            RecoveryUnfinished: a part has ended early, and some of its records may be written.
+            RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
         """
         request = arguments.build_message(
             RecoverRequest,
@@ -91,9 +94,12 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             replace=replace,
             on_conflict=on_conflict,
             dry_run=dry_run,
+            change_limit=change_limit,
             # If this request is repeated after a lost answer, it follows the job that the first request started.
             request_id=uuid.uuid4().hex,
         )
+        if where == "":
+            raise arguments.build_argument_error("where", "an SQL condition", where)
         # An empty list selects nothing. It must not mean the whole database.
         if classes is not None or records is not None or where is not None or with_links:
             ids = [
@@ -102,7 +108,11 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             ]
             request.selection.CopyFrom(
                 arguments.build_message(
-                    RecoverySelection, classes=classes or (), records=ids, where=where or "", with_links=with_links
+                    RecoverySelection,
+                    classes=arguments.check_list("classes", classes or (), "names of classes"),
+                    records=ids,
+                    where=where or "",
+                    with_links=with_links,
                 )
             )
         idempotency = Idempotency.READ_ONLY if dry_run else Idempotency.IDEMPOTENT

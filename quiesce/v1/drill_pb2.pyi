@@ -66,7 +66,7 @@ class DrillReport(_message.Message):
     id: _builtins.str
     outcome: Global___DrillOutcome.ValueType
     step: _builtins.str
-    """One of: choose, start, restore, count, stop, check, record, clean, done."""
+    """One of: choose, start, restore, count, assert, stop, check, record, clean, done."""
     repository: _builtins.str
     snapshot_id: _builtins.str
     policy: _builtins.str
@@ -145,6 +145,7 @@ class RunDrillRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    ASSERTIONS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -153,20 +154,52 @@ class RunDrillRequest(_message.Message):
     """Test the newest snapshot of this policy. Leave `repository` and `snapshot_id` empty. The result counts for the
     policy.
     """
+    @_builtins.property
+    def assertions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assertion]:
+        """Only without `policy`, which has its own. Each one needs RIGHT_READ in its database."""
+
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
         policy: _builtins.str = ...,
+        assertions: _abc.Iterable[Global___Assertion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "policy", b"policy", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunDrillRequest: _TypeAlias = RunDrillRequest  # noqa: Y015
+
+@_typing.final
+class Assertion(_message.Message):
+    """A query that a drill runs on the restored data. The drill fails unless it returns at least one row, and nothing but
+    the value true. Callers with RIGHT_MONITOR see the query and whether it is true, but no other values.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    QUERY_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    query: _builtins.str
+    """For example: SELECT count(*) > 0 FROM Order"""
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        query: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "query", b"query"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Assertion: _TypeAlias = Assertion  # noqa: Y015
 
 @_typing.final
 class DrillProgress(_message.Message):

@@ -10,6 +10,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import backup_pb2 as _backup_pb2
+from quiesce.v1 import drill_pb2 as _drill_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -140,6 +141,7 @@ class PolicySpec(_message.Message):
     LATENCY_BUDGET_MS_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     COPY_TO_FIELD_NUMBER: _builtins.int
+    ASSERTIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
@@ -168,6 +170,10 @@ class PolicySpec(_message.Message):
         each backup. The retention rules apply to each repository.
         """
 
+    @_builtins.property
+    def assertions(self) -> _containers.RepeatedCompositeFieldContainer[_drill_pb2.Assertion]:
+        """Each restore drill of the policy checks these. A request that sets one needs RIGHT_READ in its database."""
+
     def __init__(
         self,
         *,
@@ -182,10 +188,11 @@ class PolicySpec(_message.Message):
         latency_budget_ms: _builtins.int = ...,
         drain: _backup_pb2.Drain.ValueType = ...,
         copy_to: _abc.Iterable[_builtins.str] | None = ...,
+        assertions: _abc.Iterable[_drill_pb2.Assertion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drill", b"drill", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

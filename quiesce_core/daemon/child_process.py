@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import random
+import resource
 import signal
 import socket
 import sys
@@ -146,6 +147,13 @@ class ChildCommand:
         except OSError:
             lines = []
         return next((line.strip() for line in reversed(lines) if line.strip()), "none")
+
+
+def limit_own_memory(limit_bytes: int) -> None:
+    """Limit the memory that this process may reserve. Beyond it, Python raises MemoryError. A lower limit stays."""
+    hard_limit = resource.getrlimit(resource.RLIMIT_DATA)[1]
+    if hard_limit == resource.RLIM_INFINITY or hard_limit > limit_bytes:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
 
 
 def describe_exit_code(code: int) -> str:

@@ -11,7 +11,8 @@ A repeated run finds the records of an earlier one unchanged, and does the rest.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+import contextlib
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
 from quiesce.client import AsyncClient
@@ -46,6 +47,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery import part_schema
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
+from quiesce_core.recovery.hidden import get_target
 from quiesce_core.recovery.planning import PlannedChange, PlanRules
 from quiesce_core.recovery.selection import PartSelector, check_selection
 from quiesce_core.recovery.vertices import FieldDifference, GraphSchema, compare_fields, list_link_targets
@@ -76,7 +78,7 @@ async def recover_part(
         FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
     """
     check_selection(request.selection)
-    manifest, name = point.manifest, request.target or request.database
+    manifest, name = point.manifest, get_target(request)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
     lineage = Lineage.from_member_list(await client.admin.members())
@@ -164,19 +166,28 @@ class _PartRecovery:
         return sum(link in missing_ids for link in links)
 
     async def report_changes(self) -> None:
-        """Report what prevents the recovery, then what it leaves out, then what it writes."""
+        count = 0
+        async with contextlib.aclosing(self._describe_changes()) as batches:
+            async for records in batches:
+                self._attempt.report_changes(PartChanges(records=records))
+                count += len(records)
+                if 0 < self._request.change_limit <= count:
+                    return
+
+    async def _describe_changes(self) -> AsyncGenerator[list[PlannedRecord]]:
+        """Yield what prevents the recovery, then what it leaves out, then what it writes."""
         for action in (RECORD_ACTION_VIOLATION, RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP):
             for notes in batch_items(self._sheet.read_notes(action), max_count=_CHANGES_PER_MESSAGE):
                 messages = {rid: self._describe_record(rid, action, detail) for rid, _, detail in notes}
                 if action in (RECORD_ACTION_CONFLICT, RECORD_ACTION_SKIP):
                     await self._describe_differences(messages)
-                self._attempt.report_changes(PartChanges(records=messages.values()))
+                yield list(messages.values())
         described_changes = (
             _add_fields(self._describe_record(after.rid, action), compare_fields(before, after))
             for action, before, after in chain.from_iterable(self._sheet.read_changes())
         )
         for records in batch_items(described_changes, max_count=_CHANGES_PER_MESSAGE):
-            self._attempt.report_changes(PartChanges(records=records))
+            yield records
 
     async def _describe_differences(self, messages: dict[RID, PlannedRecord]) -> None:
         async for records in self._live.read_records(messages):

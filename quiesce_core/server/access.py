@@ -14,7 +14,7 @@ import contextvars
 import hashlib
 import inspect
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
@@ -61,6 +61,8 @@ from quiesce.v1.access_pb2 import (
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
+from quiesce.v1.policy_pb2 import CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.record_pb2 import CombineRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.schema.system import SYSTEM
@@ -174,6 +176,9 @@ class Caller:
         self.require_right(required_right)
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
+        # The result of an assertion tells what the records contain.
+        for assertion in _list_assertions(request):
+            self.authorize_request(assertion, RIGHT_READ)
         # The result of a condition tells what the records contain.
         if isinstance(request, RecoverRequest) and request.selection.where:
             self.require_right(RIGHT_READ)
@@ -185,6 +190,13 @@ class Caller:
                 database = getattr(request, field)
                 if database and not self.can_use_database(database):
                     raise NotAllowed(user=self.name, right=f"{format_right(required_right)} in database `{database}`")
+
+
+def _list_assertions(request: Message) -> Sequence[Assertion]:
+    """Return the assertions that a request sets."""
+    if isinstance(request, CreatePolicyRequest | UpdatePolicyRequest):
+        return request.spec.assertions
+    return request.assertions if isinstance(request, RunDrillRequest) else ()
 
 
 @cache
@@ -463,6 +475,8 @@ class MethodAccess:
         if isinstance(request, RecoverRequest) and request.HasField("selection"):
             # Only the kinds: an auditor may not read records, and a condition may have their values.
             subject["selection"] = ",".join(field.name for field, _ in request.selection.ListFields())
+        if assertions := _list_assertions(request):
+            subject["assertions"] = ",".join(assertion.database for assertion in assertions)[:_MAX_SUBJECT_CHARACTERS]
         is_redirected = False
         try:
             yield

@@ -9,8 +9,10 @@ from quiesce import Policies
 from quiesce.client import Drills
 from quiesce.errors import PolicyExists, QuiesceError
 from quiesce.v1 import policy_pb2
+from quiesce.v1.drill_pb2 import Assertion
 from quiesce_core.repository import open_repository, verify_snapshot
 from tests.deaths.harness import CrashHarness
+from tests.scenarios.people import DATABASE
 
 POLICY, KEPT = "kept", 2
 RUN_S = 60.0
@@ -86,7 +88,7 @@ class MaintenanceCrashes:
 
     def _drill(self) -> None:
         with Drills(self._field.cluster.coordinator_address) as drills:
-            for _ in drills.run():
+            for _ in drills.run(assertions=[Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")]):
                 pass
 
     def _drills(self) -> bool:

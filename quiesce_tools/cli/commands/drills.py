@@ -9,8 +9,9 @@ import click
 
 from quiesce.client import Drills
 from quiesce.text import format_duration, format_size, format_time
-from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
+from quiesce.v1.drill_pb2 import Assertion, DrillProgress, DrillReport
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.commands.policies import assert_option
 from quiesce_tools.cli.commands.snapshots import resolve_snapshot_id
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties, show_restore_progress
@@ -53,11 +54,18 @@ def drills_group(ctx: click.Context, coordinator: str) -> None:
     metavar="NAME",
     help="Repository of the snapshot (default: the coordinator's default).",
 )
+@assert_option
 @add_cluster_id_option
 @coordinator_option
 @pass_output
 def run_drill(
-    output: Output, snapshot_id: str, policy: str, repository: str | None, cluster_id: str, coordinator: str
+    output: Output,
+    snapshot_id: str,
+    policy: str,
+    repository: str | None,
+    assertions: tuple[Assertion, ...],
+    cluster_id: str,
+    coordinator: str,
 ) -> None:
     """Restore SNAPSHOT, or the newest one, and check it.
 
@@ -76,7 +84,7 @@ def run_drill(
     report = DrillReport()
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)
-        responses = drills.run(resolved_id, repository=repository or "", policy=policy)
+        responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
         try:
             for response in responses:
                 report = response.drill

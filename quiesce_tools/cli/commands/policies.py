@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from quiesce.client import Backups, Policies
-from quiesce.errors import UnknownJob
+from quiesce.errors import QuiesceError, UnknownJob
 from quiesce.text import (
     escape_to_single_line,
     format_age,
@@ -23,6 +23,7 @@ from quiesce.text import (
     parse_duration_ms,
 )
 from quiesce.v1 import policy_pb2
+from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -127,6 +128,32 @@ def retention_decision_to_json(decision: RetentionDecision) -> dict[str, Any]:
     return {"id": decision.snapshot_id, **fields_to_json(decision, "at_ms", "keep", "reasons")}
 
 
+def _parse_assertion(text: str) -> Assertion:
+    # The SQL engine takes long to import.
+    from quiesce.sql.parser import parse_statement
+    from quiesce.sql.syntax import Select
+
+    database, separator, query = text.partition(":")
+    if not separator or not database.strip():
+        raise ValueError('write the database and a query, such as shop:"SELECT count(*) > 0 FROM Order"')
+    try:
+        statement = parse_statement(query)
+    except QuiesceError as error:
+        raise ValueError(error.message()) from None
+    if not isinstance(statement, Select):
+        raise ValueError("an assertion is a SELECT")  # noqa: TRY004  click reports a ValueError
+    return Assertion(database=database, query=query.strip())
+
+
+assert_option = click.option(
+    "--assert",
+    "assertions",
+    type=ParsedValue("DATABASE:QUERY", _parse_assertion),
+    multiple=True,
+    help="A query that must be true in a restore drill. Repeatable.",
+)
+
+
 def _add_policy_options(function: Callable[..., None]) -> Any:
     """Add the options that `create` and `update` share. They have no defaults here: the coordinator sets them."""
     decorated: Any = add_keep_options(coordinator_option(pass_output(function)))
@@ -173,6 +200,7 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
             help=f"{DRAIN_HELP}  [default: auto]"),
         click.option("--drill-cron", metavar="EXPRESSION", help="Schedule of test restores (`quiesce drills`)."),
         click.option("--drill-every", type=DURATION, help="Their interval, instead of --drill-cron."),
+        assert_option,
     ]  # fmt: skip
     for option in reversed(options):
         decorated = option(decorated)
@@ -198,6 +226,7 @@ _FIELD_PATHS = {
     "drain": "drain",
     "drill_cron": "drill.schedule.cron",
     "drill_every": "drill.schedule.every_ms",
+    "assertions": "assertions",
     "keep_last": "retention.keep_last",
     "keep_within": "retention.within_ms",
     "keep_at_least": "retention.minimum",
@@ -224,7 +253,7 @@ def _build_policy_spec(option_values: dict[str, Any]) -> tuple[policy_pb2.Policy
         if (enum := message.DESCRIPTOR.fields_by_name[name].enum_type) is not None:
             value = parse_enum_value(enum, value)
         if isinstance(value, tuple):
-            getattr(message, name).extend(map(str, value))
+            getattr(message, name).extend(item if isinstance(item, Assertion) else str(item) for item in value)
         else:
             setattr(message, name, value)
         paths.append(path)
@@ -263,6 +292,7 @@ def _print_policy_warnings(output: Output, policy: Policy) -> None:
 @click.option("--all-databases", is_flag=True, help="Back up all databases, also future ones.")
 @click.option("--no-copies", is_flag=True, help="Copy no more snapshots to other repositories.")
 @click.option("--no-drill", is_flag=True, help="Schedule no more test restores.")
+@click.option("--no-assertions", is_flag=True, help="Remove all assertions.")
 @_add_policy_options
 def update_policy(
     output: Output,
@@ -272,16 +302,22 @@ def update_policy(
     all_databases: bool,
     no_copies: bool,
     no_drill: bool,
+    no_assertions: bool,
     **option_values: Any,
 ) -> None:
     """Change settings of a policy. Other settings and the history do not change.
 
     $ quiesce policies update nightly --zone Europe/Berlin
 
-    A --keep-… option with 0 removes that rule.
+    A --keep-… option with 0 removes that rule. --assert replaces all assertions.
     """
     spec, paths = _build_policy_spec(option_values)
-    for flag, path in ((all_databases, "databases"), (no_copies, "copy_to"), (no_drill, "drill")):
+    for flag, path in (
+        (all_databases, "databases"),
+        (no_copies, "copy_to"),
+        (no_drill, "drill"),
+        (no_assertions, "assertions"),
+    ):
         if flag and any(changed_path.split(".")[0] == path for changed_path in paths):
             raise click.UsageError(f"Two options contradict each other about {path}.")
         paths += [path] if flag else []
@@ -358,6 +394,10 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
         "Last error": policy.last_error,
         "Verified": format_last_verified(policy),
         "Drills": format_drill_schedule(policy),
+        **{
+            f"Assertion {number}": escape_to_single_line(f"{assertion.database}: {assertion.query}")
+            for number, assertion in enumerate(spec.assertions, 1)
+        },
         "Drill error": policy.drill.last_error,
     }
     events = (
@@ -569,6 +609,7 @@ def policy_to_json(policy: Policy) -> dict[str, Any]:
             **_schedule_timing_to_json(spec.drill.schedule),
             **fields_to_json(policy.drill, "running", "drill_id", "next_ms", "failures", "last_error"),
         },
+        "assertions": [fields_to_json(assertion, "database", "query") for assertion in spec.assertions],
         "copies": [
             fields_to_json(copies, "repository", "behind", "last_success_ms", "failures", "last_error")
             for copies in policy.copies

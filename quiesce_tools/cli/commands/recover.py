@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from shlex import quote
@@ -13,7 +13,7 @@ import click
 from quiesce.client import Recoveries
 from quiesce.errors import Unavailable
 from quiesce.text import format_amount, format_time
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, Recovery, RecoveryEvent, RecoveryReport, UploadResponse
+from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, PlannedRecord, Recovery, RecoveryEvent, RecoveryReport, UploadResponse
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -25,8 +25,23 @@ from quiesce_tools.cli.options import (
     find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.part_recovery import (
+    NOT_ATOMIC,
+    add_part_options,
+    changes_anything,
+    describe_part,
+    format_planned_record,
+    format_selection,
+    parse_part_options,
+    part_to_json,
+    planned_record_to_json,
+    selection_to_json,
+)
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
 from quiesce_tools.json_forms import fields_to_json
+
+# The changes of a part that are shown before the question.
+_PREVIEWED_CHANGES = 10
 
 
 @click.command(name="recover", cls=MutatingCommand)
@@ -36,6 +51,7 @@ from quiesce_tools.json_forms import fields_to_json
 )
 @click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
+@add_part_options
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
 @add_cluster_id_option
 @add_passphrase_option
@@ -45,15 +61,15 @@ from quiesce_tools.json_forms import fields_to_json
 @coordinator_option
 @pass_output
 def recover_snapshot(output: Output, /, snapshot: str, repository: str | None, **options: Any) -> None:
-    """Bring a database of a snapshot into the running cluster.
+    """Bring a database of a snapshot, or a part of one, into the running cluster.
 
     $ quiesce recover latest --database shop --as shop_yesterday
 
-    SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The recovery is a job: it
-    continues after Ctrl-C.
+    SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
+    their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
     """
     source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
-    run_recovery(output, source, repository=repository or "", **options)
+    run_recovery(output, source, repository=repository or "", **parse_part_options(**options))
 
 
 def run_recovery(
@@ -73,11 +89,21 @@ def run_recovery(
             responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
             options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
         snapshot_id = "" if isinstance(source, Path) else source
-        plan = _follow_events(output, recoveries.run(snapshot_id, dry_run=True, **options))
+        change_limit = 0 if dry_run else _PREVIEWED_CHANGES
+        preview = _ChangePreview(output, change_limit)
+        events = recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options)
+        plan = _follow_events(output, events, preview.show_changes)
+        if plan.report.records and plan.report.HasField("part") and not preview.count:
+            output.print_message("The records are not shown, because that needs the right `read`.")
         if dry_run:
             output.print_result(recovery_to_json(plan), f"{describe_plan(plan)}\nDry run: nothing was changed.")
             return
+        if plan.report.HasField("part") and not changes_anything(plan.report.part):
+            output.print_result(recovery_to_json(plan), describe_plan(plan))
+            return
         output.confirm_loss(lambda: describe_plan(plan))
+        if output.confirmed and plan.report.HasField("part") and not plan.report.part.atomic:
+            output.print_message(NOT_ATOMIC)
         # `latest` may mean another snapshot by now.
         events = recoveries.run(plan.request.snapshot_id, **options)
         if detach:
@@ -105,20 +131,46 @@ def _follow_upload(output: Output, responses: Iterator[UploadResponse], size_byt
     return response.upload_id
 
 
+class _ChangePreview:
+    """Prints the changes of a part. With a limit, they are only messages before the real recovery."""
+
+    def __init__(self, output: Output, limit: int) -> None:
+        self._output = output
+        self._limit = limit
+        self.count = 0
+
+    def show_changes(self, records: Iterable[PlannedRecord]) -> None:
+        for record in records:
+            self.count += 1
+            if not self._limit:
+                self._output.print_item("change", planned_record_to_json(record), format_planned_record(record))
+            elif self.count <= self._limit and not self._output.structured:
+                self._output.print_message(format_planned_record(record))
+            elif self.count == self._limit + 1 and not self._output.structured:
+                self._output.print_message("There are more changes. `--dry-run` shows all.")
+
+
 def follow_recovery(output: Output, events: Iterator[RecoveryEvent]) -> None:
     """Show a recovery until it ends, and then its result."""
     recovery = _follow_events(output, events)
     output.print_result(recovery_to_json(recovery), describe_result(recovery))
 
 
-def _follow_events(output: Output, events: Iterator[RecoveryEvent]) -> Recovery:
+def _follow_events(
+    output: Output,
+    events: Iterator[RecoveryEvent],
+    on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
+) -> Recovery:
     """Show the progress of a recovery or a dry run, and return its last state."""
     recovery = Recovery()
     try:
         with ExitStack() as stack:
             stages = StagedProgress(output, stack)
             for event in events:
-                if event.HasField("recovery"):
+                if event.HasField("changes"):
+                    stages.complete()
+                    on_changes(event.changes.records)
+                elif event.HasField("recovery"):
                     recovery = event.recovery
                     if (progress := recovery.progress).total:
                         stages.show_stage(progress.step.capitalize(), progress.done, progress.total, "records")
@@ -136,6 +188,8 @@ def _follow_events(output: Output, events: Iterator[RecoveryEvent]) -> Recovery:
 def describe_plan(plan: Recovery) -> str:
     """Return what the recovery would do. The first line has all that a user must know before it starts."""
     report = plan.report
+    if report.HasField("part"):
+        return describe_part(plan)
     text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
     if report.whole.replaced_database:
         records = format_amount(report.whole.replaced_records, "records")
@@ -146,6 +200,8 @@ def describe_plan(plan: Recovery) -> str:
 def describe_result(recovery: Recovery) -> str:
     """Return what a recovery has done, and what the user should do next."""
     report = recovery.report
+    if report.HasField("part"):
+        return describe_part(recovery)
     lines = [f"Recovered {_describe_source(recovery)} as database `{report.database}`."]
     if replaced := report.whole.replaced_database:
         lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
@@ -183,6 +239,7 @@ def format_recovery(recovery: Recovery) -> str:
             "Snapshot": request.snapshot_id,
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target}" if request.target else ""),
+            "Part": format_selection(request.selection),
             "Records": f"{recovery.report.records:,}" if recovery.HasField("report") else "",
             "Replaced": recovery.report.whole.replaced_database,
             "Attempts": recovery.attempts if recovery.attempts > 1 else "",
@@ -208,6 +265,10 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         json_form["records"] = report.records
     if report.HasField("whole"):
         json_form |= fields_to_json(report.whole, "replaced_database", "replaced_records", "missing_indexes")
+    if request.HasField("selection"):
+        json_form["selection"] = selection_to_json(request)
+    if report.HasField("part"):
+        json_form |= part_to_json(report.part)
     if recovery.HasField("error"):
         json_form["error"] = fields_to_json(recovery.error, "reason", "message")
     return json_form

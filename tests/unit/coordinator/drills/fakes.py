@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.temporary_cluster import DrillCheckResult
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository
@@ -72,6 +73,8 @@ class FakeTemporaryCluster:
             compute_table_content_id(PageTable([], [], [])), RECORDS, links=4, dangling_links=1
         )
         self.alive = 0
+        # Why an assertion fails, by its query.
+        self.assertion_problems: dict[str, str] = {}
 
     async def _called(self, name: str) -> None:
         self.calls.append(name)
@@ -94,6 +97,10 @@ class FakeTemporaryCluster:
     async def count(self) -> dict[str, int]:
         await self._called("count")
         return self.counts
+
+    async def check_assertions(self, assertions: Sequence[DrillAssertion], _on_progress: object) -> list[str]:
+        await self._called("assert")
+        return [self.assertion_problems.get(assertion.query, "") for assertion in assertions]
 
     async def stop(self) -> None:
         await self._called("stop")

@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from coordinator.backup.model import ClockReading
 from coordinator.config import get_default_drill_directory
 from coordinator.drills import drill as drill_module
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.drill import Drill, DrillOutcome, DrillStep, DrillTimeouts, RunningDrill, find_check_mismatch
 from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
 from quiesce import errors
@@ -34,7 +35,7 @@ STEPS = [step for step in DrillStep if step is not DrillStep.DONE]
 BROKEN = errors.QuiesceError(detail="it broke")
 DAMAGED = errors.DamagedObject(object="packs/aa", repository="/r", detail="one bit")
 SHORT_TIMEOUTS = DrillTimeouts(
-    **{f"{step}_ms": 30 for step in ("choose", "start", "stall", "count", "stop", "record", "clean")}
+    **{f"{step}_ms": 30 for step in ("choose", "start", "stall", "count", "assert", "stop", "record", "clean")}
 )
 Behaviour = Callable[["DrillHarness"], Any]
 
@@ -71,6 +72,7 @@ class DrillHarness:
             # The wall clock runs backwards: nothing may depend on it.
             clock=lambda: ClockReading(int(loop.time() * 1000), 1_700_000_000_000 - int(loop.time())),
             recorder=self.recorded,  # type: ignore[arg-type]
+            assertions=[DrillAssertion("people", query) for query in ("SELECT a", "SELECT b", "SELECT c")],
         )
 
     async def perform(self, step: DrillStep) -> None:
@@ -138,7 +140,7 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
     assert (drill.records, drill.index_entries, drill.links, drill.dangling_links) == (10, 3, 4, 1)
     assert drill.ended_ms >= drill.started_ms
     [record] = steps.records
-    assert (record.verified, list(record.parts)) == (True, STEPS[:6])
+    assert (record.verified, list(record.parts)) == (True, STEPS[:7])
     # Every step is stored when it begins. The outcome stays open until the cluster is removed.
     assert [state.step for state in steps.recorded.states] == STEPS
     assert all(state.running for state in steps.recorded.states)
@@ -209,6 +211,19 @@ async def test_mismatch_is_recorded_in_repository(
     assert isinstance(error, errors.DrillFailed)
     assert text in error.message()
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+@in_virtual_time
+async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(location: str, is_damaged: bool) -> None:
+    steps = DrillHarness(location, {}, DrillTimeouts())
+    steps.cluster.assertion_problems = {"SELECT b": "it is false", "SELECT c": "it returns no row"}
+    if is_damaged:
+        steps.cluster.check_result = replace(steps.cluster.check_result, content_id="bad")
+    drill = await steps.run()
+    assert (drill.outcome, [record.verified for record in steps.records]) == (DrillOutcome.FAILED, [False] * is_damaged)
+    text = "step assert: assertion `SELECT b` on database `people`: it is false. 2 of 3 assertions have failed"
+    assert (text in str(drill.get_error())) is not is_damaged
 
 
 @pytest.mark.parametrize("error", [errors.IndexNotRestored(index="A.k"), errors.DatabaseNotRestored(databases="a")])

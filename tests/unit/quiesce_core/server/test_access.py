@@ -24,6 +24,7 @@ from quiesce.v1.access_pb2 import (
     ROLE_ADMIN,
     ROLE_BACKUP,
     ROLE_DEVELOPER,
+    ROLE_OPERATOR,
     ROLE_PURGER,
     ROLE_READER,
     ROLE_WRITER,
@@ -33,6 +34,8 @@ from quiesce.v1.access_pb2 import (
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
 from quiesce.v1.database_pb2 import DropDatabaseRequest, PublishDatabaseRequest
+from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
+from quiesce.v1.policy_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest, WriteRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import signed_tokens
@@ -186,6 +189,25 @@ async def test_audit_entry_has_user_call_and_source() -> None:
     for caller, chain in ((admin, AUDIT_CHAIN_CALLS), (reader, AUDIT_CHAIN_ACCESS)):
         assert (await audit_call("Users/SetPassword", SetPasswordRequest(name="bob"), caller)).chain == chain
     assert await audit_call("Records/Get", GetRequest(database="shop"), reader) is None
+
+
+async def test_an_assertion_needs_the_right_to_read_its_database_and_is_audited() -> None:
+    assertions = [Assertion(database="shop", query="SELECT a = 'secret' FROM V")]
+    spec, operator_rights = PolicySpec(assertions=assertions), ROLE_RIGHTS[ROLE_OPERATOR]
+    reading_rights = operator_rights | ROLE_RIGHTS[ROLE_READER]
+    for method, request in (
+        ("Policies/Create", CreatePolicyRequest(spec=spec)),
+        ("Policies/Update", UpdatePolicyRequest(spec=spec)),
+        ("Drills/Run", RunDrillRequest(assertions=assertions)),
+    ):
+        required_right = get_required_right(f"/quiesce.v1.{method}")
+        for caller in (Caller("olga", operator_rights), Caller("olga", reading_rights, frozenset({"other"}))):
+            caller.authorize_request(type(request)(), required_right)
+            with pytest.raises(NotAllowed, match="read"):
+                caller.authorize_request(request, required_right)
+        caller = Caller("olga", reading_rights, frozenset({"shop"}))
+        caller.authorize_request(request, required_right)
+        assert dict((await audit_call(method, request, caller)).subject) == {"assertions": "shop"}
 
 
 async def test_a_failed_log_in_names_no_user_and_never_a_password() -> None:

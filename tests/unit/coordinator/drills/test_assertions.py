@@ -1,0 +1,62 @@
+"""An assertion is true only if it says so, and its failure shows no values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from coordinator.drills.assertions import DrillAssertion, assertions_from_messages, check_assertion
+from coordinator.schedule.policies import BackupPolicySpec
+from quiesce.errors import InvalidDatabaseName, InvalidRequest
+from quiesce.limits import ASSERTIONS
+from quiesce.sql.execution import run_query
+from quiesce.sql.parser import parse_statement
+from quiesce.v1.drill_pb2 import Assertion
+from tests.unit.quiesce_core.recovery.replica_client import Site
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    site: Any = Site(tmp_path_factory.mktemp("assertions"))
+    site.sql("CREATE CLASS Order", "INSERT INTO Order (total, name) VALUES (5, 'secret'), (-1, 'secret')")
+    yield SimpleNamespace(query=lambda _, query: run_query(site, parse_statement(query)))
+    site.close()
+
+
+@pytest.mark.parametrize(
+    ("query", "problem"),
+    [
+        ("SELECT count(*) > 0 FROM Order", ""),
+        ("SELECT count(*) = 2, max(total) < 9 FROM Order", ""),
+        ("SELECT count(*) = 0 FROM Order WHERE total > 9", ""),
+        ("SELECT count(*) > 0 FROM V", "it is false"),
+        ("SELECT total > 0 FROM Order", "it is false"),
+        ("SELECT true FROM V", "it returns no row"),
+        ("SELECT count(*) FROM Order", "it returns other values"),
+        ("SELECT missing FROM Order", "it returns other values"),
+        ("SELECT FROM Order", "it returns other values"),
+        ("SELECT count(*) > 0 FROM Missing", "it fails with UnknownClass"),
+        ("SELECT name.asInteger() > 0 FROM Order", "it fails with UnfitValue"),
+        ("DELETE FROM Order", "it fails with InvalidRequest"),
+    ],
+)
+def test_only_true_passes(client: Any, query: str, problem: str) -> None:
+    result = check_assertion(client, DrillAssertion("people", query))
+    assert (result.startswith(problem), bool(result), "secret" in result) == (True, bool(problem), False), result
+
+
+def test_assertions_that_can_never_hold_are_refused() -> None:
+    valid = Assertion(database="shop", query="SELECT true")
+    for messages in (
+        [valid] * (ASSERTIONS + 1),
+        [Assertion(database="shop", query=" ")],
+        [Assertion(database="system", query=valid.query)],
+        [Assertion(query=valid.query)],
+    ):
+        with pytest.raises((InvalidRequest, InvalidDatabaseName)):
+            assertions_from_messages(messages)
+    with pytest.raises(InvalidRequest, match="does not back it up"):
+        BackupPolicySpec("a", every_ms=60_000, databases=("other",), assertions=assertions_from_messages([valid]))
