@@ -264,6 +264,7 @@ def chapter(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         ("disks", {-signal.SIGKILL}),
         ("schedules", {0, 130}),
         ("drills", {0, 130}),
+        ("recover-records", {0, 130}),
         ("nightly", {0, 130}),
         ("monitoring", {0, 130}),
         ("retention", {0, 130}),

@@ -152,11 +152,14 @@ def check_wrong_update(site: Production, client: Client) -> None:
 def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     """The coordinator dies after the first step of a large part. The other one does the rest."""
     old, paused = read_documents(client, "Item"), site.operator / "paused"
-    first, second = (host.daemons["coordinator"] for host in site.hosts.values() if "coordinator" in host.daemons)
+    first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
+    first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
     client.drop_class(DATABASE, "Item")
     first.kill()
     second.kill()
-    first.start(**{failpoints.ENVIRONMENT: f"recovery.part.write.after@{paused}"})
+    first_host.environment[failpoints.ENVIRONMENT] = f"recovery.part.write.after@{paused}"
+    first.start()
+    del first_host.environment[failpoints.ENVIRONMENT]
     site.wait_for_coordinator()
     answer = site.try_run(*RECOVER, "--class", "Item", "--yes", "--detach", "--output", "json")
     assert "not atomic" in answer.output, answer.error
