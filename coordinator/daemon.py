@@ -15,6 +15,7 @@ from prometheus_client import Metric
 
 from coordinator.backup.cluster import read_majority_clock_ms
 from coordinator.backup.jobs import BackupJobManager
+from coordinator.backup.lineage import LineageChecker
 from coordinator.backup.model import ClockReading
 from coordinator.backup.service import BACKUPS_SERVICE, BackupsService
 from coordinator.config import CoordinatorConfig
@@ -127,11 +128,13 @@ def serve_recoveries(
     client: AsyncClient,
     repositories: Repositories,
     leadership: Leadership,
+    histories: LineageChecker,
 ) -> RecoveryJobs:
     """Add the service for recoveries to a server, and return their jobs."""
     processes = RecoveryProcesses(
         cluster=config.cluster,
         repositories=repositories,
+        histories=histories,
         locate=lambda repository: resolve_repository(repository, config.repositories),
         directory=config.transfer_directory / "recoveries",
         max_bytes=config.transfer_limit,
@@ -309,7 +312,7 @@ async def _serve_cluster(
         health_pb2_grpc.add_ConditionsServicer_to_server(monitor, server.grpc)
         transfers = make_transfers(config)
         transfer_pb2_grpc.add_TransfersServicer_to_server(transfers, server.grpc)
-        recoveries = serve_recoveries(config, server, client, repositories, leadership)
+        recoveries = serve_recoveries(config, server, client, repositories, leadership, jobs.histories)
         await server.set_serving("", True)
         for name in (*SERVICES, *STANDBY_SERVICES):
             await server.set_serving(name, name in STANDBY_SERVICES)

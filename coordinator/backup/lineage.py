@@ -138,6 +138,13 @@ class LineageChecker:
             option=f"--repository {shlex.quote(location)}",
         )
 
+    async def is_abandoned(self, manifest: Manifest) -> bool:
+        """Return whether a snapshot is of a state from which this cluster, or an ancestor, was set back."""
+        if manifest.snapshot_id in (await self.load_decisions()).abandoned_snapshots:
+            return True
+        is_own = manifest.cluster_id == (await self._fetch_lineage()).cluster_id
+        return is_own and (await self._read_own_log()).lacks_snapshot(manifest)
+
     async def confirm_new_history(self, location: str, threads: RepositoryThreads, *, dry_run: bool) -> list[Manifest]:
         """Accept and return the snapshots that `check_history_conflicts` refuses. They are not changed."""
         lineage, conflicts = await self._find_repository_conflicts(location, threads)

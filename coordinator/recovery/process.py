@@ -13,11 +13,12 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from coordinator.backup.lineage import LineageChecker
 from coordinator.recovery.model import RecoverySource, RecoveryTask
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.transfer.process import Spool
-from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
+from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERIES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -40,6 +41,7 @@ class RecoveryProcesses:
     Args:
         cluster: the addresses of the nodes.
         repositories: the repositories.
+        histories: knows which snapshots are no earlier states of the cluster.
         locate: returns the address of the repository that a request names.
         directory: gets a directory for each process, and the uploaded files.
         max_bytes: the maximum size of all uploaded files.
@@ -51,6 +53,7 @@ class RecoveryProcesses:
         *,
         cluster: Sequence[str],
         repositories: Repositories,
+        histories: LineageChecker,
         locate: Callable[[str], str],
         directory: Path,
         max_bytes: int,
@@ -58,6 +61,7 @@ class RecoveryProcesses:
     ) -> None:
         self._cluster = list(cluster)
         self._repositories = repositories
+        self._histories = histories
         self._locate = locate
         self._spool = Spool(directory / "processes", max_bytes=0, max_transfers=_MAX_DIRECTORIES)
         self.uploads = SnapshotUploads(
@@ -70,6 +74,7 @@ class RecoveryProcesses:
 
         Raises:
             UnknownRepository, UnknownSnapshot, SeveralClusters, UploadGone: there is nothing to recover.
+            PartOfOtherDatabase: the request is for a part, and the cluster was set back to before the snapshot.
         """
         if request.upload_id:
             # Only the child process reads a file, because it may be hostile.
@@ -80,6 +85,9 @@ class RecoveryProcesses:
             manifest = await self._repositories.find_latest_in_history(location, lineage)
         else:
             manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
+        if request.HasField("selection") and await self._histories.is_abandoned(manifest):
+            detail = "the cluster was set back to a state before the snapshot"
+            raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
     async def run(

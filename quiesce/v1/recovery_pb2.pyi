@@ -60,6 +60,48 @@ RECOVERY_STATE_FAILED: RecoveryState.ValueType  # 3
 RECOVERY_STATE_CANCELLED: RecoveryState.ValueType  # 4
 Global___RecoveryState: _TypeAlias = RecoveryState  # noqa: Y015
 
+class _RecordAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RecordActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RecordAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RECORD_ACTION_UNSPECIFIED: _RecordAction.ValueType  # 0
+    RECORD_ACTION_PUT_BACK: _RecordAction.ValueType  # 1
+    """It is missing, and gets its old id back."""
+    RECORD_ACTION_OVERWRITE: _RecordAction.ValueType  # 2
+    """It differs, and gets its old fields back. A vertex keeps its newer edges."""
+    RECORD_ACTION_RELINK: _RecordAction.ValueType  # 3
+    """Only the edges of this vertex change."""
+    RECORD_ACTION_SKIP: _RecordAction.ValueType  # 4
+    """It differs, and keeps its fields."""
+    RECORD_ACTION_OMIT: _RecordAction.ValueType  # 5
+    """This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
+    RECORD_ACTION_CONFLICT: _RecordAction.ValueType  # 6
+    """It differs, and so the recovery fails."""
+    RECORD_ACTION_VIOLATION: _RecordAction.ValueType  # 7
+    """It violates a constraint or a unique index, and so the recovery fails."""
+
+class RecordAction(_RecordAction, metaclass=_RecordActionEnumTypeWrapper):
+    """What the recovery of a part does with a record."""
+
+RECORD_ACTION_UNSPECIFIED: RecordAction.ValueType  # 0
+RECORD_ACTION_PUT_BACK: RecordAction.ValueType  # 1
+"""It is missing, and gets its old id back."""
+RECORD_ACTION_OVERWRITE: RecordAction.ValueType  # 2
+"""It differs, and gets its old fields back. A vertex keeps its newer edges."""
+RECORD_ACTION_RELINK: RecordAction.ValueType  # 3
+"""Only the edges of this vertex change."""
+RECORD_ACTION_SKIP: RecordAction.ValueType  # 4
+"""It differs, and keeps its fields."""
+RECORD_ACTION_OMIT: RecordAction.ValueType  # 5
+"""This edge, or the lightweight edges to this vertex, would be broken. So they do not come back."""
+RECORD_ACTION_CONFLICT: RecordAction.ValueType  # 6
+"""It differs, and so the recovery fails."""
+RECORD_ACTION_VIOLATION: RecordAction.ValueType  # 7
+"""It violates a constraint or a unique index, and so the recovery fails."""
+Global___RecordAction: _TypeAlias = RecordAction  # noqa: Y015
+
 @_typing.final
 class RecoverRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -77,6 +119,7 @@ class RecoverRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     UPLOAD_ID_FIELD_NUMBER: _builtins.int
     EXPECTED_CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    CHANGE_LIMIT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -101,6 +144,8 @@ class RecoverRequest(_message.Message):
     """Read the file that the caller has sent with Upload, in place of a repository."""
     expected_cluster_id: _builtins.str
     """Refuse the request with WRONG_CLUSTER if the coordinator belongs to a cluster with another id. Empty: no check."""
+    change_limit: _builtins.int
+    """In the dry run of a part, send only about so many changes. 0: all."""
     @_builtins.property
     def selection(self) -> Global___RecoverySelection:
         """Not set: the whole database."""
@@ -121,10 +166,11 @@ class RecoverRequest(_message.Message):
         request_id: _builtins.str = ...,
         upload_id: _builtins.str = ...,
         expected_cluster_id: _builtins.str = ...,
+        change_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -556,14 +602,54 @@ Global___WholeDatabaseReport: _TypeAlias = WholeDatabaseReport  # noqa: Y015
 
 @_typing.final
 class PartReport(_message.Message):
+    """The numbers are of records."""
+
     DESCRIPTOR: _descriptor.Descriptor
+
+    SELECTED_FIELD_NUMBER: _builtins.int
+    PUT_BACK_FIELD_NUMBER: _builtins.int
+    OVERWRITTEN_FIELD_NUMBER: _builtins.int
+    RELINKED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    DANGLING_LINKS_FIELD_NUMBER: _builtins.int
+    CREATED_CLASSES_FIELD_NUMBER: _builtins.int
+    CREATED_CLASS_COUNT_FIELD_NUMBER: _builtins.int
+    ATOMIC_FIELD_NUMBER: _builtins.int
+    selected: _builtins.int
+    """Those of the selection in the snapshot, without the records that edges and links bring."""
+    put_back: _builtins.int
+    """As in RecordAction."""
+    overwritten: _builtins.int
+    relinked: _builtins.int
+    skipped: _builtins.int
+    omitted: _builtins.int
+    dangling_links: _builtins.int
+    """The links from records that are put back or overwritten to records that stay missing."""
+    created_class_count: _builtins.int
+    atomic: _builtins.bool
+    """All records change in one write. False: clients can see a part of the changes, and so can an interrupted recovery."""
+    @_builtins.property
+    def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first 20 of the dropped classes that come back, and the number of all. They are created before the first write."""
 
     def __init__(
         self,
+        *,
+        selected: _builtins.int = ...,
+        put_back: _builtins.int = ...,
+        overwritten: _builtins.int = ...,
+        relinked: _builtins.int = ...,
+        skipped: _builtins.int = ...,
+        omitted: _builtins.int = ...,
+        dangling_links: _builtins.int = ...,
+        created_classes: _abc.Iterable[_builtins.str] | None = ...,
+        created_class_count: _builtins.int = ...,
+        atomic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "omitted", b"omitted", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "selected", b"selected", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -571,17 +657,85 @@ Global___PartReport: _TypeAlias = PartReport  # noqa: Y015
 
 @_typing.final
 class PartChanges(_message.Message):
-    """Some changes of the recovery of a part."""
+    """Some changes of the recovery of a part. Violations and conflicts come first. A record can have several actions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    RECORDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]: ...
     def __init__(
         self,
+        *,
+        records: _abc.Iterable[Global___PlannedRecord] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PartChanges: _TypeAlias = PartChanges  # noqa: Y015
+
+@_typing.final
+class PlannedRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Field(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        BEFORE_FIELD_NUMBER: _builtins.int
+        AFTER_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
+        before: _builtins.str
+        """The live value and the new one, as JSON. Long values are cut, and end with `…`. Empty: the field is missing."""
+        after: _builtins.str
+        def __init__(
+            self,
+            *,
+            name: _builtins.str = ...,
+            before: _builtins.str = ...,
+            after: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "name", b"name"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    CLASS_NAME_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    MORE_FIELDS_FIELD_NUMBER: _builtins.int
+    class_name: _builtins.str
+    action: Global___RecordAction.ValueType
+    detail: _builtins.str
+    """For people: the reason of OMIT and VIOLATION."""
+    more_fields: _builtins.int
+    @_builtins.property
+    def id(self) -> _record_pb2.RecordId: ...
+    @_builtins.property
+    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord.Field]:
+        """The first 20 fields that differ, and the number of the others."""
+
+    def __init__(
+        self,
+        *,
+        id: _record_pb2.RecordId | None = ...,
+        class_name: _builtins.str = ...,
+        action: Global___RecordAction.ValueType = ...,
+        detail: _builtins.str = ...,
+        fields: _abc.Iterable[Global___PlannedRecord.Field] | None = ...,
+        more_fields: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "class_name", b"class_name", "detail", b"detail", "fields", b"fields", "id", b"id", "more_fields", b"more_fields"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedRecord: _TypeAlias = PlannedRecord  # noqa: Y015

@@ -123,7 +123,7 @@ class Worksheet:
         rows = self._execute("SELECT * FROM wanted WHERE is_edge = ? AND depth = ? ORDER BY id", (edges, depth))
         return batch_items(map(_unpack_wanted, rows), measure_task_bytes)
 
-    def read_tasks(self) -> Iterator[list[PartTask]]:
+    def read_tasks(self) -> Iterator[Sequence[PartTask]]:
         """Yield all tasks in batches, in the order that the planner needs."""
         records = map(_unpack_wanted, self._execute("SELECT * FROM wanted ORDER BY is_edge, depth, id"))
         yield from batch_items(records, measure_task_bytes)
@@ -147,7 +147,7 @@ class Worksheet:
             ((turn, _ID.pack(*rid)) for turn, group in enumerate(groups, 1) for rid in group),
         )
 
-    def read_needed_tasks(self) -> Iterator[list[list[PartTask]]]:
+    def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
         """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
         rows = self._execute("SELECT wanted.*, turn FROM needed JOIN wanted USING (id) ORDER BY is_edge, turn, id")
         groups: Iterator[list[PartTask]] = (

@@ -13,7 +13,14 @@ import click
 from quiesce.client import Recoveries
 from quiesce.errors import Unavailable
 from quiesce.text import format_amount, format_time
-from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, PlannedRecord, Recovery, RecoveryEvent, RecoveryReport, UploadResponse
+from quiesce.v1.recovery_pb2 import (
+    RECOVERY_STATE_RUNNING,
+    PlannedRecord,
+    Recovery,
+    RecoveryEvent,
+    RecoveryReport,
+    UploadResponse,
+)
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
