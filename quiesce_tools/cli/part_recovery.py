@@ -47,10 +47,10 @@ def add_part_options(command: Decorated) -> Decorated:
         ),
         click.option(
             "--record", "records", type=ParsedValue("id", _parse_record_id), multiple=True,
-            help="Only this record, such as '#12:3'. Repeatable.",
+            help="Only this record, like '#12:3'. Repeatable.",
         ),
         click.option(
-            "--with-links", type=COUNT, metavar="DEPTH", help="Also the missing records that these records link to."
+            "--with-links", type=COUNT, metavar="DEPTH", help="Also the missing records that they link to."
         ),
         click.option(
             "--on-conflict", type=click.Choice(["fail", "skip", "overwrite"]),

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import create
-from quiesce.errors import HistoryConflict, SeveralClusters, WrongCluster
+from quiesce import Recoveries, create
+from quiesce.errors import HistoryConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import Cluster
@@ -56,6 +56,11 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
     cluster.coordinator.stop()
     cluster.start()
     until(lambda: quiesce("policies", "--coordinator", cluster.coordinator_address).code == 0, 30, "the coordinator")
+
+
+def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
+    with Recoveries(cluster.coordinator_address) as recoveries, pytest.raises(PartOfOtherDatabase, match="set back"):
+        list(recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
 
 
 def try_backup(cluster: Cluster) -> str:
@@ -160,7 +165,9 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
             write(cluster, f"later{number}")
         with pytest.raises(HistoryConflict, match=abandoned):
             back_up(cluster)
+        check_no_part_is_recovered(cluster, abandoned)
         run(cluster, "snapshots", "new-history", "--yes")
+        check_no_part_is_recovered(cluster, abandoned)
         repository = open_repository(cluster.repository)
         current = repository.read_manifest(back_up(cluster))
     assert repository.find_snapshot("latest", current.cluster_name) == current
