@@ -51,7 +51,8 @@ def fill_database(client: Client) -> tuple[RID, list[RID]]:
     client.create_class(DATABASE, "Item", properties={"number": "INTEGER"})
     client.create_index(DATABASE, "Item", ["number"], unique=True)
     hub, *cities = (rid for rid, _ in client.write(DATABASE, [create({}, class_name="City")] * (EDGES + 1)))
-    client.command(DATABASE, f"CREATE EDGE Road FROM {hub} TO (SELECT FROM City WHERE @rid <> {hub})")
+    for half in (cities[::2], cities[1::2]):
+        client.command(DATABASE, f"CREATE EDGE Road FROM {hub} TO [{', '.join(map(str, half))}]")
     for numbers in (range(0, ITEMS, 2), range(1, ITEMS, 2)):
         client.write(DATABASE, [create({"number": number}, class_name="Item") for number in numbers])
     return hub, cities
