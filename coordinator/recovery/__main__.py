@@ -20,7 +20,6 @@ import msgspec
 from coordinator.recovery.model import RECOVERY_JOBS, RecoverySource, RecoveryTask, error_to_message
 from quiesce.client import AsyncClient
 from quiesce.errors import (
-    DatabaseNotInSnapshot,
     JobTakenOver,
     QuiesceError,
     RecoveryCancelled,
@@ -111,8 +110,6 @@ def _open_point(source: RecoverySource, request: RecoverRequest) -> RecoveryPoin
     else:
         repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
         point = RecoveryPoint(repository, repository.find_snapshot(request.snapshot_id))
-    if request.database not in {database.name for database in point.manifest.databases}:
-        raise DatabaseNotInSnapshot(database=request.database, snapshot_id=point.manifest.snapshot_id)
     return point
 
 

@@ -18,7 +18,7 @@ from coordinator.recovery.model import RecoverySource, RecoveryTask
 from coordinator.recovery.uploads import SnapshotUploads
 from coordinator.repositories.access import Repositories
 from coordinator.transfer.process import Spool
-from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge
+from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
 from quiesce.limits import RECOVERIES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -27,7 +27,7 @@ from quiesce_core.base.failpoints import get_failpoint_environment
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
 from quiesce_core.repository.protection import Protection
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 log = structlog.get_logger("recovery")
 
@@ -83,12 +83,27 @@ class RecoveryProcesses:
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
         if snapshot_id == LATEST and not request.cluster_id:
             manifest = await self._repositories.find_latest_in_history(location, lineage)
+            if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
+                manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)
         else:
             manifest = await self._repositories.find_manifest(location, snapshot_id, request.cluster_id)
         if request.HasField("selection") and await self._histories.is_abandoned(manifest):
             detail = "the cluster was set back to a state before the snapshot"
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
+
+    async def _choose_latest_of_ancestor(self, location: str, lineage: Lineage, restored: Manifest) -> Manifest:
+        """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
+        source_name = Lineage.from_manifest(restored).name
+        newest = await self._repositories.find_manifest(location, LATEST, source_name)
+        # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.
+        if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
+            choices = (
+                f"snapshot {restored.snapshot_id} (the last before the restore of this cluster), "
+                f"or snapshot {newest.snapshot_id} (the newest of the old cluster)"
+            )
+            raise SeveralClusters(repository=location, clusters=choices)
+        return newest
 
     async def run(
         self, recovery: Recovery, document: RID | None, stop: asyncio.Event

@@ -5,20 +5,23 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
-from quiesce import Client, Recoveries
-from quiesce.errors import QuiesceError
-from quiesce.records import create
+from quiesce import RID, Client, Recoveries
+from quiesce.errors import QuiesceError, RecoveryUnfinished
+from quiesce.limits import BATCH_OPERATIONS
+from quiesce.records import create, delete
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
 from quiesce.v1.recovery_pb2 import RECOVERY_STATE_RUNNING, RECOVERY_STATE_SUCCEEDED, Recovery
 from tests.deaths.harness import JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.scenarios.people import contents, make_database, person
 
 DATABASE = "recovered"
-_PEOPLE = 3_000
+# A part of this size needs several writes.
+_PEOPLE = BATCH_OPERATIONS + 500
 COORDINATOR_DIES = "recovery: coordinator"
 # The coordinator and its child stand still. They continue after another coordinator has finished the job.
 COORDINATOR_REPLACED = "recovery: replaced"
@@ -29,13 +32,14 @@ VICTIMS = (COORDINATOR_DIES, COORDINATOR_REPLACED, LEADER_DIES, CHILD_DIES, CANC
 
 _COORDINATOR_POINTS = ("recovery.recorded", "recovery.settled")
 _WHOLE_POINTS = ("recovery.hidden", "recovery.loading", "recovery.loaded", "recovery.publishing", "recovery.published")
+_PART_POINTS = ("recovery.part.schema.after", "recovery.part.write.before", "recovery.part.write.after")
 
 
 def list_recovery_cases() -> list[tuple[str, str]]:
     """Return each point with each victim that can be hit there. A point is the kind of recovery and a failpoint."""
     return [
         (f"{kind} {point}", victim)
-        for kind, child_points in (("whole", _WHOLE_POINTS),)
+        for kind, child_points in (("whole", _WHOLE_POINTS), ("part", _PART_POINTS))
         for point in (*_COORDINATOR_POINTS, *child_points)
         for victim in VICTIMS
         if point in child_points or victim not in (CHILD_DIES, CANCELLED)
@@ -49,54 +53,95 @@ class RecoveryCrashes:
         self._field = field
         self._file = file
         self._snapshot_id = ""
-        self._original: dict[object, bytes] = {}
+        self._original: dict[RID, bytes] = {}
+        # The id of the database in the snapshot. A part needs the same one in the cluster.
+        self._database_id = 0
 
     def deal(self, point: str, victim: str) -> Recovery:
         """Run one case, and return its job. Raises InvariantViolated."""
-        field, (_, failpoint) = self._field, point.split()
-        with field.cluster.client() as client, self._connect() as recoveries, ThreadPoolExecutor(1) as threads:
-            self._back_up_once(client)
+        kind, failpoint = point.split()
+        with self._field.cluster.client() as client:
+            self._back_up(client, for_part=kind == "part")
             # Only the damaged database has this record. No later record may get its id.
             [(newest, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
-            damaged, names = contents(client, DATABASE), _list_names(client)
+            job = (self._deal_whole if kind == "whole" else self._deal_part)(client, failpoint, victim)
+            client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
+            [(following, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
+            if following <= newest:
+                raise InvariantViolated(f"an id up to {newest} was given out again")
+            client.write(DATABASE, [delete(following)])
+        self._field.check_writers()
+        return job
+
+    def _deal_whole(self, client: Client, failpoint: str, victim: str) -> Recovery:
+        damaged, names = contents(client, DATABASE), _list_names(client)
+        job = self._run_disturbed(client, failpoint, victim, {"replace": True})
+        succeeded = job.state == RECOVERY_STATE_SUCCEEDED
+        if succeeded != (victim not in (CHILD_DIES, CANCELLED) or failpoint == "recovery.published"):
+            raise InvariantViolated(f"the job has ended wrongly: {job}")
+        if not succeeded:
+            if (contents(client, DATABASE), _list_names(client)) != (damaged, names):
+                raise InvariantViolated(f"a recovery that did not succeed has changed something: {job}")
+            return job
+        replaced = job.report.whole.replaced_database
+        self._check_recovered(client)
+        if _list_names(client) != {*names, replaced} or contents(client, replaced) != damaged:
+            raise InvariantViolated(f"the damaged database was not replaced exactly once: {_list_names(client)}")
+        client.drop_database(replaced)
+        return job
+
+    def _deal_part(self, client: Client, failpoint: str, victim: str) -> Recovery:
+        options = {"classes": ["Person"]}
+        client.drop_class(DATABASE, "Person")
+        job = self._run_disturbed(client, failpoint, victim, options)
+        if job.state == RECOVERY_STATE_SUCCEEDED:
+            if victim in (CHILD_DIES, CANCELLED):
+                raise InvariantViolated(f"an interrupted recovery looks finished: {job}")
+        elif victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != RecoveryUnfinished.reason():
+            raise InvariantViolated(f"the job has ended wrongly: {job}")
+        else:
+            self._field.restart(self._field.cluster.coordinator)
+            self._field.expect(self._field.answers, 60, "the coordinator leads")
+            if isinstance(error := self._recover(options), QuiesceError):
+                raise InvariantViolated(f"the same request does not finish the part: {error}")
+        self._check_recovered(client)
+        return job
+
+    def _run_disturbed(self, client: Client, failpoint: str, victim: str, options: Mapping[str, Any]) -> Recovery:
+        field = self._field
+        with ThreadPoolExecutor(1) as threads, self._connect() as recoveries:
             with held_at(field, field.cluster.coordinator, failpoint, self._file) as is_held:
                 field.expect(field.answers, 60, "the coordinator leads")
                 known_ids = {job.id for job in recoveries.list()}
-                watcher = threads.submit(self._recover)
-                field.expect(lambda: is_held() or watcher.done(), REACHED_S, f"the recovery reaches {point}")
+                watcher = threads.submit(self._recover, options)
+                field.expect(lambda: is_held() or watcher.done(), JOB_ENDS_S, f"the recovery reaches {failpoint}")
                 if watcher.done():
-                    raise InvariantViolated(f"the recovery has ended before {point}: {watcher.result()}")
+                    raise InvariantViolated(f"the recovery has ended before {failpoint}: {watcher.result()}")
                 self._disturb(victim, known_ids, lambda: contents(client, DATABASE))
             job = self._wait_for_end(known_ids)
             self._check_watcher(watcher, job, victim)
-            field.expect(lambda: not _has_hidden_database(client), JOB_ENDS_S, "no hidden database is left")
-            succeeded = job.state == RECOVERY_STATE_SUCCEEDED
-            if succeeded != (victim not in (CHILD_DIES, CANCELLED) or failpoint == "recovery.published"):
-                raise InvariantViolated(f"the job has ended wrongly: {job}")
-            if succeeded:
-                self._check_replaced(client, job, damaged, names)
-                if client.write(DATABASE, [create(person(-1), class_name="Person")])[0].rid <= newest:
-                    raise InvariantViolated(f"an id up to {newest} was given out again")
-            elif (contents(client, DATABASE), _list_names(client)) != (damaged, names):
-                raise InvariantViolated(f"a recovery that did not succeed has changed something: {job}")
-            client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
-        field.check_writers()
+        field.expect(lambda: not _has_hidden_database(client), JOB_ENDS_S, "no hidden database is left")
         return job
 
     def _connect(self) -> Recoveries:
         return Recoveries(self._field.cluster.coordinator_address)
 
-    def _back_up_once(self, client: Client) -> None:
+    def _back_up(self, client: Client, *, for_part: bool) -> None:
         if not self._snapshot_id:
             make_database(client, _PEOPLE, database=DATABASE)
-            self._original = {rid: body for rid, (_, body) in contents(client, DATABASE).items()}
-            self._snapshot_id = self._field.back_up().snapshot_id
+            self._original = _read_bodies(client)
+        if not self._snapshot_id or (for_part and client.database(DATABASE).id != self._database_id):
+            self._snapshot_id, self._database_id = self._field.back_up().snapshot_id, client.database(DATABASE).id
 
-    def _recover(self) -> Recovery | QuiesceError:
+    def _check_recovered(self, client: Client) -> None:
+        if _read_bodies(client) != self._original:
+            raise InvariantViolated("the recovered database differs from the snapshot")
+
+    def _recover(self, options: Mapping[str, Any]) -> Recovery | QuiesceError:
         """Return what a client that waits for the recovery gets."""
         with self._connect() as recoveries:
             try:
-                return list(recoveries.run(self._snapshot_id, DATABASE, replace=True))[-1].recovery
+                return list(recoveries.run(self._snapshot_id, DATABASE, **options))[-1].recovery
             except QuiesceError as error:
                 return error
 
@@ -160,13 +205,9 @@ class RecoveryCrashes:
         if not is_right:
             raise InvariantViolated(f"the waiting client got {seen!r}, and the job is {job}")
 
-    def _check_replaced(self, client: Client, job: Recovery, damaged: object, names: set[str]) -> None:
-        replaced = job.report.whole.replaced_database
-        if {rid: body for rid, (_, body) in contents(client, DATABASE).items()} != self._original:
-            raise InvariantViolated("the recovered database differs from the snapshot")
-        if _list_names(client) != {*names, replaced} or contents(client, replaced) != damaged:
-            raise InvariantViolated(f"the damaged database was not replaced exactly once: {_list_names(client)}")
-        client.drop_database(replaced)
+
+def _read_bodies(client: Client) -> dict[RID, bytes]:
+    return {rid: body for rid, (_, body) in contents(client, DATABASE).items()}
 
 
 def _list_names(client: Client) -> set[str]:

@@ -178,7 +178,7 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
         ("SELECT name\n  FROM Person WHERE a ==", errors.InvalidStatement, "Line 2, column 25: found `the end`"),
         ("MATCH {as: a} RETURN a", errors.StatementNotSupported, "MATCH is not supported"),
         ("SELECT shortestPath(1) FROM V", errors.StatementNotSupported, "shortestPath()"),
-        ("RESTORE DATABASE x", errors.StatementNotSupported, "quiesce restore"),
+        ("RESTORE DATABASE", errors.InvalidRequest, "name of a file"),
         ("SELECT FROM Ghost", errors.UnknownClass, "Ghost"),
         ("USE atlantis", errors.UnknownDatabase, "atlantis"),
         ("SELECT 1 / 0", errors.UnfitValue, "1 / 0"),

@@ -1,28 +1,38 @@
-"""Recoveries of whole databases as deployed: rights, audit, history, damage, and life afterwards."""
+"""Recoveries as deployed: the table of the guide, rights, audit, history, files, and life afterwards."""
 
 from __future__ import annotations
 
 import json
+import os
+import re
+import shlex
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quiesce import Client, Recoveries, create, update
+from quiesce import RID, Client, Recoveries, create, update
 from quiesce.errors import (
     ConfirmationRequired,
+    DamagedSnapshotFile,
     DatabaseNotInSnapshot,
     InvalidRequest,
     NotAllowed,
     RecoveryTargetExists,
+    SnapshotFileLocked,
     StaleVersion,
     UnknownJob,
+    UploadGone,
+    WrongCluster,
 )
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.recovery_pb2 import RECOVERY_STATE_SUCCEEDED
-from tests.scenarios.cli import refused
+from tests.paths import ROOT
+from tests.scenarios.cli import quiesce, refused
+from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import until
-from tests.scenarios.people import advanced, check_all, contents, hammer, person
-from tests.scenarios.production import Production
+from tests.scenarios.people import DATABASE, advanced, check_all, contents, hammer, person
+from tests.scenarios.production import NAME, Production
 
 
 def connect_as(site: Production, user: str, *options: str) -> Recoveries:
@@ -106,3 +116,89 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
         return {f"{entry['result']} {entry['subject'].get('target', '')}".strip() for entry in own}
 
     until(lambda: list_audited_results() >= {"OK copy", "NOT_ALLOWED"}, 30, "the audit log has the calls")
+
+
+def read_table_commands() -> dict[str, list[str]]:
+    """Return the arguments of each command in the first table of the guide, by the first cell of its row."""
+    introduction = (ROOT / "docs" / "guide" / "disaster.md").read_text().partition("\n## ")[0]
+    rows = re.findall(r"^\| (.+) \| `quiesce (.+)` \|$", introduction, re.MULTILINE)
+    return {mistake: shlex.split(command) for mistake, command in rows}
+
+
+@pytest.mark.guide
+@pytest.mark.timeout(1_800)
+def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
+    site, commands = production, read_table_commands()
+    with site.connect_application() as client:
+        client.create_class("orders", "Customer", extends="V")
+        hub, *others = (rid for rid, _ in client.write("orders", [create({}, class_name="Customer")] * 1_001))
+        client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, others))}]")
+        site.run("backup")
+        original, writers = read_documents(client), hammer(client, 2)
+
+        # The whole database comes last, because its parts then need a later snapshot.
+        for mistake, statement in (
+            ("a class was dropped", "DROP CLASS Person"),
+            ("an UPDATE was wrong", "UPDATE Person SET name = 'wrong' WHERE number < 10"),
+            ("a vertex was deleted, with its 1,000 edges", f"DELETE VERTEX {hub}"),
+            ("a database was dropped", "DROP DATABASE"),
+        ):
+            site.run("console", "--database", "orders", "--yes", "-c", statement)
+            assert statement == "DROP DATABASE" or read_documents(client) != original
+            site.run(*commands.pop(mistake), "--yes")
+            assert read_documents(client) == original, mistake
+            advanced(writers, 1)
+
+        staging = ("--staging", *site.format_host_options(9), "--repository", site.s3.address("staging"))
+        site.run("init", "staging", "--from-kit", str(site.kit), *staging)
+        site.deploy("staging")
+        site.run("restore", "latest", "--repository", "source")
+        client.write("orders", [create({"number": 20, "name": "Newer than staging"}, class_name="Person")])
+        site.run("--context", NAME, "backup")
+        site.wait_for_coordinator()
+        site.run(*commands.pop("staging needs the data of production"), "--yes")
+        statements = "SELECT name FROM Person WHERE number = 20; CHECK DATABASE"
+        assert "Newer than staging" in site.run("console", "--database", "orders", "-c", statements)
+
+        assert not commands, "each row of the table needs a case"
+        for writer in writers:
+            writer.end()
+            assert not writer.failures
+        check_all(writers, contents(client))
+
+
+def read_documents(client: Client) -> dict[RID, Any]:
+    return {record.rid: record.document() for record in client.scan("orders")}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, tmp_path: Path) -> None:
+    # More than one window of the upload, also after the compression.
+    people.write(DATABASE, [create(person(n, noise=os.urandom(1 << 20).hex()), class_name="Person") for n in range(5)])
+    original, file, passphrase = read_bodies(people, DATABASE), tmp_path / "people.snapshot", tmp_path / "passphrase"
+    passphrase.write_text("a passphrase for this test")
+    addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
+    console = ("console", *addresses, "--database", DATABASE, "--passphrase-file", str(passphrase))
+    saved = quiesce(*console, "--yes", "-c", f"BACKUP DATABASE {file}; DELETE FROM Person")
+    assert saved.code == 0, saved.error
+    refused(quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), ConfirmationRequired, "replaces")
+    restored = quiesce(*console, "--yes", "-c", f"RESTORE DATABASE {file}; CHECK DATABASE")
+    assert restored.code == 0, restored.error
+    assert read_bodies(people, DATABASE) == original
+
+    # The coordinator makes the checks of the command again.
+    cut, names = tmp_path / "cut.snapshot", [database.name for database in people.list_databases(all=True)]
+    cut.write_bytes(file.read_bytes()[:100_000])
+    with Recoveries(cluster.coordinator_address) as recoveries:
+        for path, error in ((file, SnapshotFileLocked), (cut, DamagedSnapshotFile)):
+            responses = recoveries.upload(path, passphrase="a wrong passphrase")
+            upload_id = next(response.upload_id for response in responses if response.upload_id)
+            with pytest.raises(WrongCluster):
+                list(recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
+            with pytest.raises(error, match=path.name):
+                list(recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
+            assert list(responses) == []
+            with pytest.raises(UploadGone):
+                list(recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
+    assert [database.name for database in people.list_databases(all=True)] == names

@@ -159,10 +159,10 @@ def _format_eligibility(candidate: BackupCandidate) -> str:
     return "next" if candidate.eligible else "not eligible"
 
 
-def follow_backup(
-    output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False
-) -> None:
-    """Show a job until it ends, and then its snapshot. As text, this takes ten lines at most, unless it is `detailed`.
+def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False) -> str:
+    """Show a job until it ends, and then its snapshot, whose id it returns.
+
+    As text, this takes ten lines at most, unless it is `detailed`.
 
     Raises:
         NodesDiverged: the snapshot is published, but a node had other records than the snapshot at its log position.
@@ -199,6 +199,7 @@ def follow_backup(
     )
     if job.diverged_nodes:
         raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
+    return job.snapshot_id
 
 
 @click.group(name="jobs", invoke_without_command=True)

@@ -82,7 +82,7 @@ def run_console(
     session: ConsoleSession
     if snapshot is None:
         client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
-        session = ConsoleSession(client, cluster, coordinator)
+        session = ConsoleSession(client, cluster, coordinator, passphrase_file=passphrase_file)
     else:
         source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
         session = SnapshotSession(source, snapshot, database)

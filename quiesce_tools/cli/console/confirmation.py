@@ -7,7 +7,7 @@ import re
 from quiesce.client import Client
 from quiesce.errors import QuiesceError
 from quiesce.sql.catalog import Catalog
-from quiesce.sql.console_statements import DropDatabase
+from quiesce.sql.console_statements import DropDatabase, TransferStatement
 from quiesce.sql.parser import ScriptStatement, Statement, parse_statement
 from quiesce.sql.planner import plan_target
 from quiesce.sql.schema_statements import DropClass, DropCluster, DropIndex, DropProperty, plan_schema_changes
@@ -112,7 +112,7 @@ def _describe_target(target: Target, catalog: Catalog) -> str:
             return "all records that its query returns"
 
 
-_DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE|LET", re.IGNORECASE)
+_DESTRUCTIVE = re.compile("DROP|DELETE|UPDATE|TRUNCATE|LET|RESTORE", re.IGNORECASE)
 _MAX_LISTED_LOSSES = 10
 
 
@@ -123,8 +123,12 @@ def describe_script_loss(pieces: list[ScriptStatement]) -> str:
         if not _DESTRUCTIVE.match(piece.text):
             continue
         try:
-            if is_destructive(parse_statement(piece.text)):
+            statement = parse_statement(piece.text)
+            if is_destructive(statement):
                 losses.append(f"Line {piece.line} destroys data: `{escape_to_single_line(piece.text)}`.")
+            # At the prompt, the recovery itself asks.
+            elif isinstance(statement, TransferStatement) and statement.verb == "RESTORE":
+                losses.append(f"Line {piece.line} replaces a database: `{escape_to_single_line(piece.text)}`.")
         except QuiesceError:
             # The error is reported when the script gets there.
             continue

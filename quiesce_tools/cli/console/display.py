@@ -500,7 +500,11 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
         "IMPORT DATABASE file [-options]",
         "Import a file into the database in use, which must be empty.",
     ),
-    "BACKUP DATABASE": ("BACKUP DATABASE", "Back up the cluster while it serves."),
+    "BACKUP DATABASE": (
+        "BACKUP DATABASE [file] [-plain] [-overwrite]",
+        "Back up the database while it serves, and save it as a file.",
+    ),
+    "RESTORE DATABASE": ("RESTORE DATABASE file", "Replace the database in use. It stays under another name."),
     "CHECK DATABASE": ("CHECK DATABASE", "Check that the targets of links, edges and index entries exist."),
     "SET": (
         "SET LIMIT n; SET WIDTH n; GET name",

@@ -1,11 +1,12 @@
 """Executes statements and scripts, and prints their results in the wording of OrientDB's console.
 
-EXPORT, IMPORT and BACKUP run the corresponding commands of the shell.
+EXPORT, IMPORT, BACKUP and RESTORE run the corresponding commands of the shell.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -91,6 +92,8 @@ from quiesce_tools.cli.console.display import format_record, format_record_json,
 from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.snapshot_files import find_passphrase
+from quiesce_tools.cli.snapshot_source import SnapshotLocation
 
 
 class Interpreter:
@@ -363,7 +366,7 @@ class Interpreter:
             case "BACKUP", _:
                 backup_database(session, output, statement.arguments)
             case "RESTORE", _:
-                refuse_restore_database()
+                restore_database(session, output, statement.arguments)
             case _:
                 if statement.arguments.lower() not in ("", "-v"):
                     raise InvalidRequest(detail=f"CHECK DATABASE takes no `{statement.arguments}`")
@@ -492,6 +495,8 @@ _FILE_AND_OPTIONS = re.compile(
 )
 # Options of OrientDB's BACKUP DATABASE. They have no effect here.
 _BACKUP_OPTIONS = frozenset(("-incremental", "-compressionlevel", "-buffersize"))
+# The options of `quiesce snapshots save`.
+_SAVE_OPTIONS = ("-plain", "-overwrite")
 
 
 def split_file_and_options(arguments: str) -> tuple[str, str]:
@@ -567,37 +572,64 @@ def import_database(session: ConsoleSession, output: Output, arguments: str) -> 
 
 
 def backup_database(session: ConsoleSession, output: Output, arguments: str) -> None:
-    """Execute BACKUP DATABASE: the coordinator takes a snapshot of one replica while the others continue to serve."""
+    """Execute BACKUP DATABASE [file] [-options]: take a snapshot of the database, and save it to the file."""
     from quiesce_tools.cli.commands.backup import follow_backup
+    from quiesce_tools.cli.commands.snapshot_save import save_snapshot
 
     file, options = split_file_and_options(arguments)
-    for option in options.split():
+    plain, overwrite = (flag in options.lower().split() for flag in _SAVE_OPTIONS)
+    ignored = [option for option in options.split() if not file or option.lower() not in _SAVE_OPTIONS]
+    for option in ignored:
         if option.partition("=")[0].lower() not in _BACKUP_OPTIONS:
             raise InvalidRequest(detail=f"BACKUP DATABASE takes no `{option}`")
-    if file:
+    if ignored:
         output.print_message(
-            f"Note: `{file}` is not written. The snapshot goes into the repository of the coordinator."
+            f"Note: without effect: {' '.join(ignored)}. Snapshots are always incremental and compressed, and a file "
+            "is always complete."
         )
-    if options:
-        output.print_message(f"Note: without effect: {options}. Snapshots are always incremental and compressed.")
+    if file and not overwrite and Path(file).exists():
+        raise InvalidRequest(detail=f"`{file}` exists. Choose another name, or add -overwrite")
     # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
     # cluster.
     session.fetch_catalog()
     with Backups(session.coordinator, **find_credentials(session.coordinator)) as backups:
         responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
-        follow_backup(output, session.coordinator, responses)
+        snapshot_id = follow_backup(output, session.coordinator, responses)
+    if file:
+        source = SnapshotLocation("", session.coordinator, "", session.passphrase_file)
+        names = [session.database_name]
+        try:
+            save_snapshot(output, source, snapshot_id, Path(file), names, plain=plain, overwrite=overwrite)
+        except QuiesceError:
+            command = shlex.join(("quiesce", "snapshots", "save", snapshot_id, file, "--database", *names))
+            output.print_message(f"The snapshot is in the repository, but the file is not written. Use: {command}")
+            raise
 
 
-def refuse_restore_database() -> None:
-    """Refuse RESTORE DATABASE, and explain how to restore.
+def restore_database(session: ConsoleSession, output: Output, arguments: str) -> None:
+    """Execute RESTORE DATABASE file: replace the open database. It stays under another name."""
+    from quiesce_core.repository.snapshot_file import open_snapshot_file
+    from quiesce_tools.cli.commands.recover import run_recovery
 
-    Raises:
-        StatementNotSupported: always.
-    """
-    raise StatementNotSupported(
-        what="RESTORE DATABASE",
-        instead=": a restore makes a new cluster from a snapshot. See the shell's `quiesce restore --help`",
+    file, options = split_file_and_options(arguments)
+    if not file or options:
+        raise InvalidRequest(detail="RESTORE DATABASE takes the name of a file, and no options")
+    path, target = Path(file), session.database_name
+    point = open_snapshot_file(path, find_passphrase(path, session.passphrase_file), check_packs=False)
+    names = [database.name for database in point.manifest.databases]
+    run_recovery(
+        output,
+        path,
+        coordinator=session.coordinator,
+        passphrase_file=session.passphrase_file,
+        # As in OrientDB, the name in a file of one database does not matter.
+        database=names[0] if len(names) == 1 else target,
+        target=target,
+        replace=True,
+        # The session may have moved to another cluster than that of the coordinator.
+        expected_cluster_id=session.client.admin.members().cluster_id,
     )
+    session.use_database(target)
 
 
 def _build_options_argument(options: str) -> list[str]:

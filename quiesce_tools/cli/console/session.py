@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TypeVar
 
 from quiesce.client import Client
@@ -49,6 +50,8 @@ class ConsoleSession:
     settings: ConsoleSettings = field(default_factory=ConsoleSettings)
     result: list[Row] = field(default_factory=list)
     record: RecordRow | None = None
+    # For the files of BACKUP DATABASE and RESTORE DATABASE.
+    passphrase_file: Path | None = None
     _script: ScriptSession | None = None
 
     @property
