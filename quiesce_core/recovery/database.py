@@ -22,6 +22,7 @@ from quiesce.errors import (
     RecoveryTargetExists,
     UnknownDatabase,
 )
+from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import (
     Database,
     DatabaseState,
@@ -239,4 +240,4 @@ class _DatabaseCopy:
 
 
 def _is_dictionary(index: IndexDefinition) -> bool:
-    return index.maintained and index.type.upper().startswith("DICTIONARY")
+    return index.maintained and to_upper_case(index.type).startswith("DICTIONARY")

@@ -56,10 +56,10 @@ async def settle_attempts(
     names = {format_hidden_name(job_id, number) for number in range(1, last_number + 1)}
     await drop_hidden_databases(client, names & await list_hidden_names(client))
     databases = {database.name: database for database in await client.list_databases()}
-    published = next((database for database in databases.values() if database.request_id == job_id), None)
-    if published is None:
-        return None
     target = get_target(request)
+    published = databases.get(target)
+    if published is None or published.request_id != job_id:
+        return None
     return build_report(target, count_records(published), databases.get(format_replaced_name(target, job_id)))
 
 

@@ -1662,6 +1662,27 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"any(_diff_fields(before, after))": "True"},
     ),
     Mutant(
+        "a-drop-forgets-its-ids",
+        breaks="a database that is dropped and recovered does not continue after its last record ids",
+        kill="pytest tests/unit/quiesce_core/recovery/test_database.py -k continues_after",
+        where="nodes.state.databases:_remove_database",
+        changes={"remember_used_ids(working, schema)": "pass"},
+    ),
+    Mutant(
+        "a-recovered-database-is-not-checked",
+        breaks="a recovered database is published although its records differ from the snapshot",
+        kill="pytest tests/unit/quiesce_core/recovery/test_database.py -k differs",
+        where="nodes.state.recovery:publish_recovered",
+        changes={"_check_records(working, schema, request)": "pass"},
+    ),
+    Mutant(
+        "a-recovery-ends-before-it-is-recorded",
+        breaks="a client sees a recovery succeed, and the next coordinator runs it again",
+        kill="pytest tests/unit/coordinator/recovery -k after_it_is_recorded",
+        where="coordinator.recovery.jobs:RecoveryRunner._run",
+        changes={"await self._recorder.wait_latest_state_written()": "pass"},
+    ),
+    Mutant(
         "unknown-counts-as-resolved",
         breaks="a coordinator that loses its cluster reports the end of all alerts",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k is_not_resolved",

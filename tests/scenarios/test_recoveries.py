@@ -192,7 +192,7 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     cut.write_bytes(file.read_bytes()[:100_000])
     with Recoveries(cluster.coordinator_address) as recoveries:
         for path, error in ((file, SnapshotFileLocked), (cut, DamagedSnapshotFile)):
-            responses = recoveries.upload(path, passphrase="a wrong passphrase")
+            responses = recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
                 list(recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))

@@ -33,6 +33,7 @@ OF_COORDINATOR = (
     "Policies",
     "Retention",
     "Drills",
+    "Recoveries",
     "Transfers",
     "Conditions",
 )

@@ -15,6 +15,7 @@ from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.drill_pb2 import DrillOutcome, DrillReport
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
+from quiesce.v1.recovery_pb2 import Recovery
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.cli import main
@@ -101,6 +102,15 @@ COMMANDS = [
     (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
 EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answers", "text"), COMMANDS)
+
+
+@pytest.fixture(autouse=True)
+def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`quiesce jobs` lists recoveries, too."""
+    recovery = Recovery(
+        id="recovery-20261218T183000Z-3fa9c1", state="RECOVERY_STATE_FAILED", started_ms=1, error={"message": ERROR}
+    )
+    monkeypatch.setattr(backup, "Recoveries", StubClient(list=[recovery]))
 
 
 def capture_output_lines(arguments: Sequence[str], out: io.StringIO) -> list[str]:
