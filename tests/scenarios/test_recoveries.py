@@ -175,7 +175,8 @@ def read_documents(client: Client) -> dict[RID, Any]:
 @pytest.mark.timeout(900)
 def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, tmp_path: Path) -> None:
     # More than one window of the upload, also after the compression.
-    people.write(DATABASE, [create(person(n, noise=os.urandom(1 << 20).hex()), class_name="Person") for n in range(5)])
+    for number in range(9):
+        people.write(DATABASE, [create(person(number, noise=os.urandom(1 << 19).hex()), class_name="Person")])
     original, file, passphrase = read_bodies(people, DATABASE), tmp_path / "people.snapshot", tmp_path / "passphrase"
     passphrase.write_text("a passphrase for this test")
     addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
