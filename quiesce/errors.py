@@ -1011,8 +1011,8 @@ class RecoveryTooLarge(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
 
 
 class RecoveredDatabaseDiffers(NotApplied, status=Status.DATA_LOSS):
-    """The recovered database differs from the snapshot: {detail}. Nothing was changed. Check the snapshot with
-    `quiesce snapshots verify`, and recover it again or choose another one.
+    """The recovered database differs from the snapshot: {detail}. Nothing was changed. Run the recovery again. If this
+    error returns, choose another snapshot.
     """
 
 
