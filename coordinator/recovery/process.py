@@ -33,6 +33,8 @@ log = structlog.get_logger("recovery")
 
 # One for each job and each dry run.
 _MAX_DIRECTORIES = 2 * RECOVERIES
+# A short `stall_timeout` is meant for repositories. On a busy machine, the start of Python may take longer.
+_MIN_START_TIMEOUT_S = 120.0
 
 
 class RecoveryProcesses:
@@ -148,9 +150,10 @@ class RecoveryProcesses:
 
     async def _read_events(self, child: ChildCommand) -> AsyncIterator[RecoveryEvent]:
         lines, deadline_s = child.read_lines(), time.monotonic() + RECOVERY_S
+        timeout_s = max(self.stall_s, _MIN_START_TIMEOUT_S)
         while time.monotonic() < deadline_s:
             try:
-                async with asyncio.timeout(self.stall_s):
+                async with asyncio.timeout(timeout_s):
                     line = await anext(lines, b"")
                     # A killed process may leave half a line.
                     if not line.endswith(b"\n"):
@@ -158,8 +161,8 @@ class RecoveryProcesses:
                         log.warning("the process of a recovery has ended", how=ending, log=child.read_last_log_line())
                         raise RecoveryInterrupted(detail=f"its process {ending}")
             except TimeoutError:
-                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(self.stall_s)}") from None
-            event = RecoveryEvent.FromString(base64.b64decode(line))
+                raise RecoveryInterrupted(detail=f"it made no progress for {format_duration(timeout_s)}") from None
+            event, timeout_s = RecoveryEvent.FromString(base64.b64decode(line)), self.stall_s
             yield event
             if event.recovery.state != RECOVERY_STATE_UNSPECIFIED:
                 return
