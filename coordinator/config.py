@@ -54,6 +54,7 @@ class CoordinatorConfig:
     webhook: str
     # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
     heartbeats: Mapping[str, str]
+    web_servers: Sequence[str]
     # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
     repositories: Mapping[str, str]
     # For each of these addresses, the address with its profile.
@@ -90,10 +91,13 @@ def _parse_optional_address(key: str, value: object) -> str:
     return _parse_address(key, value) if str(value).strip() else ""
 
 
-def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
+def _parse_optional_addresses(key: str, value: object) -> tuple[str, ...]:
     entries = value if isinstance(value, list | tuple) else str(value).split(",")
-    addresses = tuple(dict.fromkeys(_parse_address(key, entry) for entry in entries if str(entry).strip()))
-    if not addresses:
+    return tuple(dict.fromkeys(_parse_address(key, entry) for entry in entries if str(entry).strip()))
+
+
+def _parse_addresses(key: str, value: object) -> tuple[str, ...]:
+    if not (addresses := _parse_optional_addresses(key, value)):
         raise InvalidConfiguration(detail=f"{key}: the address is missing")
     return addresses
 
@@ -160,6 +164,8 @@ KEYS = (
     ConfigKey("webhook", _parse_secret_url, "",
         "URL for alerts, such as missed backups, or a file with it.", "URL"),
     ConfigKey("heartbeats", _parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
+    ConfigKey("web_servers", _parse_optional_addresses, "",
+        "Web servers with HTTPS, whose certificates to watch.", "HOST:PORT,…", rare=True),
     ConfigKey(
         "cluster", _parse_addresses, "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "Nodes of the cluster. The coordinator finds the others.", "HOST:PORT,…",
@@ -232,6 +238,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
         heartbeats=parsed["heartbeats"],
+        web_servers=parsed["web_servers"],
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),

@@ -213,7 +213,14 @@ async def _serve_cluster(
             repositories.list_authority_fingerprints = server.authorizer.list_authority_fingerprints
         backup_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs=jobs, locate=locate_repository), server.grpc)
         drills = make_drills(config, client, repositories, leadership.check_is_leader)
-        scheduler = Scheduler(jobs=jobs, drills=drills, policies=policies, clock=clock_ms, locate=locate_repository)
+        scheduler = Scheduler(
+            jobs=jobs,
+            drills=drills,
+            policies=policies,
+            clock=clock_ms,
+            locate=locate_repository,
+            find_stall=repositories.find_stall,
+        )
         policy_pb2_grpc.add_PoliciesServicer_to_server(
             PoliciesService(
                 policies=policies,
@@ -306,6 +313,7 @@ async def _serve_cluster(
             list_repositories=snapshots.list_repositories,
             read_spaces=spaces.read_free_space,
             load_missing_counts=missing.load_missing_counts,
+            web_servers=config.web_servers,
             expected_policies=list(config.heartbeats),
             get_diverged_nodes=lambda: metrics.diverged_nodes,
         )

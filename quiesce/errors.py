@@ -679,6 +679,12 @@ class AwaitingRestore(NotApplied, status=Status.UNAVAILABLE, retryable=True):
     """Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request."""
 
 
+class ClusterAwaitsRestore(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The nodes have no data, and wait for a restore. Run `quiesce restore latest`, or wait until the restore has
+    ended: docs/guide/disaster.md.
+    """
+
+
 class SnapshotWorkerFailed(QuiesceError, status=Status.ABORTED):
     """The snapshot worker on node {node_id} ended with code {code}: {detail}."""
 

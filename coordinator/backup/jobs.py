@@ -39,6 +39,7 @@ from coordinator.state.runs import RunHistory
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     BackupFailed,
+    ClusterAwaitsRestore,
     InvalidRequest,
     JobTakenOver,
     LeaseInUse,
@@ -182,10 +183,12 @@ class BackupJobManager:
         job_id: str = "",
         policy: str = "",
         manual_run: bool = False,
+        failure: QuiesceError | None = None,
     ) -> BackupRunner | BackupJob:
         """Start a backup. If the same request has already started a job, return that job, which may have ended.
 
-        The runs of policies have a job id already, `job_id`. With `manual_run`, an operator started the run.
+        The runs of policies have a job id already, `job_id`. With `manual_run`, an operator started the run. With
+        `failure`, the job is only recorded as failed.
 
         Raises:
             RequestIdReused: a different request has the same id.
@@ -217,9 +220,10 @@ class BackupJobManager:
             job, first_effects = await self._create_job(
                 job_id, request, repository, timeouts, policy, manual_run=manual_run
             )
-            return self._start_runner(
-                job, first_effects, await self._leadership.create_fenced_document(self._history, job.to_stored_state())
-            )
+            if failure is not None:
+                job = job.mark_failed(JobFailure.from_error(failure), self._clock().unix_ms, failure.message())
+            document = await self._leadership.create_fenced_document(self._history, job.to_stored_state())
+            return self._start_runner(job, first_effects, document) if job.running else job
 
     async def _find_by_request_id(self, request: CreateBackupRequest) -> BackupRunner | BackupJob | None:
         for job in await self.list_jobs(MAX_ENDED_JOBS):
@@ -295,7 +299,7 @@ class BackupJobManager:
             return
         elif error is None:
             raise self._leadership.build_not_leading_error()
-        elif isinstance(error, WrongCluster):
+        elif isinstance(error, WrongCluster | ClusterAwaitsRestore):
             raise error
         else:
             # The rest of the inner error would only repeat the address and the operation.

@@ -50,6 +50,7 @@ class ConditionKind(StrEnum):
     SPACE_HELD = "space-held", Topic.DISKS
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
+    CERTIFICATE_UNKNOWN = "certificate-unknown", Topic.CERTIFICATES
     DUPLICATE_KEY = "duplicate-key", Topic.INDEXES
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR

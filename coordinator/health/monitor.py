@@ -24,6 +24,7 @@ from coordinator.health.state import (
     compute_clock_skews,
     fetch_node_state,
 )
+from coordinator.health.web_servers import fetch_web_certificates
 from coordinator.schedule.policies import BackupPolicy
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.state.leadership import Leadership
@@ -65,6 +66,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: asks the repositories for their states.
         read_spaces: returns the free space by the name of the repository.
         load_missing_counts: returns the number of missing snapshots by the name of the repository.
+        web_servers: the addresses of the web servers whose certificates are watched.
         expected_policies: the names of the policies that have a heartbeat.
         get_diverged_nodes: returns the nodes that differed in their last verification.
 
@@ -87,6 +89,7 @@ class HealthMonitor(ConditionsServicer):
         list_repositories: Callable[[], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
+        web_servers: Sequence[str],
         expected_policies: Collection[str],
         get_diverged_nodes: Callable[[], Collection[int]],
     ) -> None:
@@ -107,6 +110,7 @@ class HealthMonitor(ConditionsServicer):
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "repositories": list_repositories,
             "databases": client.list_databases,
+            "web_certificates": lambda: fetch_web_certificates(web_servers),
         }
         # On the monotonic clock.
         self._next_full_refresh_s = -math.inf

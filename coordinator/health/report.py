@@ -49,7 +49,7 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
 async def fetch_health(
     client: AsyncClient, cluster: str, coordinator: str, credentials: Credentials, *, refresh: bool
 ) -> tuple[HealthReport, HealthState]:
-    """Return the report of the leading coordinator, or else of another one. Takes eight seconds at most.
+    """Return the report of the leading coordinator, or else of another one. Takes ten seconds at most.
 
     If no coordinator answers, the report says so, and has the conditions that follow from the nodes' answers.
 

@@ -215,8 +215,25 @@ def _describe_expiry(expires_ms: int, now_ms: int) -> tuple[Severity, str]:
     return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
 
 
-def check_web_certificate(expiry: CertificateExpiry, now_ms: int) -> Iterator[Condition]:
-    """Yield the condition of the certificate of `quiesce web`. No coordinator knows that server, so it asks itself."""
+def _check_web_servers(state: HealthState) -> Iterator[Condition]:
+    expiries = {}
+    for address, expiry in state.web_certificates.items():
+        if isinstance(expiry, CertificateExpiry):
+            expiries[address] = expiry
+        else:
+            yield Condition(
+                Kind.CERTIFICATE_UNKNOWN, address, _WARNING, f"The certificate of web server {address} cannot be read.",
+                "Start the server with --certificate and --key. Or correct `web_servers` in the configuration, and "
+                "restart the coordinators.",
+                detail=expiry,
+            )  # fmt: skip
+    if expiries:
+        address = min(expiries, key=lambda address: expiries[address].chain_expires_ms)
+        yield from check_web_certificate(expiries[address], state.now_ms, f"The server is at {address}")
+
+
+def check_web_certificate(expiry: CertificateExpiry, now_ms: int, detail: str = "") -> Iterator[Condition]:
+    """Yield the condition of a certificate of `quiesce web`. That server asks too, as no coordinator may know it."""
     if 0 < expiry.chain_expires_ms < now_ms + EXPIRY_WARNING_MS:
         severity, text = _describe_expiry(expiry.chain_expires_ms, now_ms)
         kind, link = Kind.CERTIFICATE_EXPIRES, "certificate"
@@ -224,7 +241,7 @@ def check_web_certificate(expiry: CertificateExpiry, now_ms: int) -> Iterator[Co
             kind, link = Kind.AUTHORITY_EXPIRES, "certificate authority"
         yield Condition(
             kind, "web", severity, f"The {link} of the web server {text}.",
-            "Replace the files of its options --certificate and --key. Then restart the web server.",
+            "Replace the files of its options --certificate and --key. Then restart the web server.", detail=detail,
         )  # fmt: skip
 
 
@@ -498,6 +515,7 @@ _RULES = (
     _check_disks,
     _check_repositories,
     _check_certificates,
+    _check_web_servers,
     _check_clocks,
     _check_versions,
     _check_indexes,

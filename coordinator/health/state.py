@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
@@ -10,18 +11,23 @@ from typing import NamedTuple, TypeVar
 
 from coordinator.schedule.policies import BackupPolicy
 from quiesce.client import AsyncAdmin
-from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, WrongCluster
+from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.server.expiry import CertificateExpiry
 
 Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
 # Stands for the observer among node ids.
 OBSERVER = 0
-_STATUS_TIMEOUT_S = 3.0
+# A node that takes longer counts as down. `etcdctl endpoint health` has the same limit.
+NODE_STATUS_TIMEOUT_S = 5.0
+# A connection that fails sooner was refused. Otherwise the attempt has timed out, which happens after a second.
+_MAX_REFUSAL_S = 0.5
+_RECONNECT_PAUSE_S = 0.1
 
 
 class ClockOffset(NamedTuple):
@@ -72,6 +78,8 @@ class HealthState:
     # By the name of the repository: its free space, and the number of snapshots that have disappeared.
     spaces: Mapping[str, RepositorySpace] = field(default_factory=dict)
     missing: Mapping[str, int] = field(default_factory=dict)
+    # By the address of the web server. A text says why the certificate cannot be read.
+    web_certificates: Mapping[str, CertificateExpiry | str] = field(default_factory=dict)
 
     @property
     def statuses(self) -> dict[int, NodeStatus]:
@@ -85,7 +93,7 @@ class HealthState:
 
 
 async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:
-    """Return a state with only the facts of the nodes. Takes six seconds at most.
+    """Return a state with only the facts of the nodes. Each node has NODE_STATUS_TIMEOUT_S to answer.
 
     All `addresses` are asked at once, so that a node that hangs does not hide the others. Their answers name the other
     members. Only nodes of `cluster_id` count. None: those of the first cluster that answers.
@@ -93,16 +101,23 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
     answers: dict[str, NodeStatus | QuiesceError] = {}
     clocks: dict[int, ClockOffset] = {}
     statuses: dict[int, NodeStatus] = {}
+    asked_addresses: set[str] = set()
+
+    def start_asking(new_addresses: Iterable[str]) -> None:
+        for address in {*new_addresses} - asked_addresses:
+            asked_addresses.add(address)
+            tasks.create_task(ask_node(address))
 
     async def ask_node(address: str) -> None:
         nonlocal cluster_id
         began_ms = clock_ms()
-        status = await await_result_or_error(admin.status(address), address, _STATUS_TIMEOUT_S)
+        status = await await_result_or_error(_fetch_status(admin, address), address, NODE_STATUS_TIMEOUT_S)
         ended_ms = clock_ms()
         if isinstance(status, NodeStatus):
             cluster_id = cluster_id or status.cluster_id
             if status.cluster_id and status.cluster_id == cluster_id:
                 statuses[status.node_id] = status
+                start_asking(member.address for member in status.members if member.node_id not in statuses)
                 if status.clock_ms:
                     offset_ms = status.clock_ms - (began_ms + ended_ms) / 2
                     clocks[status.node_id] = ClockOffset(offset_ms, (ended_ms - began_ms) / 2)
@@ -118,9 +133,10 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
             detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
         else:
             detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
-        return NoAnswer(addresses=address, seconds=_STATUS_TIMEOUT_S, detail=detail)
+        return NoAnswer(addresses=address, seconds=NODE_STATUS_TIMEOUT_S, detail=detail)
 
-    await asyncio.gather(*map(ask_node, dict.fromkeys(addresses)))
+    async with asyncio.TaskGroup() as tasks:
+        start_asking(addresses)
     if not statuses:
         errors = [explain_absence(address) for address in addresses]
         # A refusal says more than the silence of another node.
@@ -131,11 +147,20 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         )
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
-    await asyncio.gather(
-        *map(ask_node, {member.address for member in members if member.node_id not in statuses} - answers.keys())
-    )
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
     return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks)
+
+
+async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
+    """Return the state of a node. If the node is slow to accept the connection, try again until cancelled."""
+    began_s = time.monotonic()
+    while True:
+        try:
+            return await admin.status(address)
+        except Unavailable:
+            if time.monotonic() - began_s < _MAX_REFUSAL_S:
+                raise
+        await asyncio.sleep(_RECONNECT_PAUSE_S)
 
 
 def _awaits_restore(answer: NodeStatus | QuiesceError) -> bool:

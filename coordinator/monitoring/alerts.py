@@ -131,10 +131,11 @@ class AlertTracker:
         if any(kind in BLINDING_KINDS for kind, _ in present_keys):
             # A condition may be absent only because it cannot be determined.
             return []
+        # The same is true for the disk and the certificate of a node that is down.
         return [
             replace(alert, is_resolved=True, sent_ms=now_ms)
             for key, alert in self._firing.items()
-            if key not in present_keys
+            if key not in present_keys and (ConditionKind.NODE_DOWN, alert.condition.subject) not in present_keys
         ]
 
     def _build_labels(self, condition: Condition, cluster_id: str) -> dict[str, str]:

@@ -240,6 +240,16 @@ class Repositories:
         actual, created = await self._backup_threads.run(location, open_and_check)
         await self.known_repositories.store_protection(location, actual, replace=created)
 
+    async def find_stall(self, location: str) -> RepositoryStalled | None:
+        """Open a repository, and return the error if it hangs. Other errors count as an answer."""
+        try:
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                with contextlib.suppress(QuiesceError):
+                    await self._threads.run(location, lambda: self._open_repository(location, ANY_PROTECTION))
+        except TimeoutError:
+            return RepositoryStalled(repository=location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+        return None
+
     async def get_status(self, name: str, location: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
         """Return the expected and the actual protection of a repository, and the error if it is refused.
 

@@ -13,8 +13,9 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
+from typing import Any
 
 import structlog
 
@@ -34,6 +35,7 @@ from quiesce.errors import (
     LeaseInUse,
     PolicyExists,
     QuiesceError,
+    RepositoryStalled,
     StaleVersion,
     UnknownJob,
     UnknownPolicy,
@@ -165,13 +167,16 @@ async def run_periodically(
 MAX_PAUSE_S = 30.0
 # Pause if a run cannot start yet, or if the cluster does not answer.
 RETRY_PAUSE_S = 5.0
+# If the repository of a due backup takes longer to answer, the other policies go first.
+_REPOSITORY_WAIT_S = 0.5
 PolicyEntry = StoredDocument[BackupPolicy]
 
 
 class Scheduler:
     """Starts runs.
 
-    `clock` returns Unix milliseconds; `locate` returns the path of the repository that a request names.
+    `clock` returns Unix milliseconds; `locate` returns the path of the repository that a request names. `find_stall`
+    returns the error of a repository that hangs.
     """
 
     def __init__(
@@ -182,12 +187,16 @@ class Scheduler:
         policies: PolicyStore,
         clock: Callable[[], int],
         locate: Callable[[str], str],
+        find_stall: Callable[[str], Coroutine[Any, Any, RepositoryStalled | None]],
     ) -> None:
         self._jobs = jobs
         self._drills = drills
         self._policies = policies
         self._clock = clock
         self._locate = locate
+        self._find_stall = find_stall
+        # By policy and repository: the id of the last backup, and its call of `find_stall`.
+        self._probes: dict[tuple[str, str], tuple[str, asyncio.Task[RepositoryStalled | None]]] = {}
         self._wake_event = asyncio.Event()
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         # By policy: the monotonic time at which this coordinator last started its backup.
@@ -218,8 +227,8 @@ class Scheduler:
         """
         wait_s = MAX_PAUSE_S
         entries = await self._policies.list_policies()
-        # Only one backup runs at a time, so policies take turns. Otherwise a policy whose repository hangs, or whose
-        # backups are slow, could be due again at the end of each of its runs, and the others would never start.
+        # Only one backup runs at a time, so policies take turns. Otherwise a policy whose backups are slow could be due
+        # again at the end of each of its runs, and the others would never start.
         for entry in sorted(entries, key=lambda entry: self._started_s.get(entry.value.spec.name, -math.inf)):
             # Drills of an earlier coordinator must be ended first.
             for kind in RunKind if self._drills.ready.is_set() else (RunKind.BACKUP,):
@@ -425,11 +434,30 @@ class Scheduler:
             drain=drain_to_message(spec.drain),
         )
         location = self._locate(request.repository)
-        runs = policy.backups
+        runs, probe = policy.backups, await self._probe_repository(policy, location)
+        if not probe.done():
+            return
         await self._jobs.start_backup(
-            request, location, job_id=runs.run_id, policy=spec.name, manual_run=runs.table.manual
+            request,
+            location,
+            job_id=runs.run_id,
+            policy=spec.name,
+            manual_run=runs.table.manual,
+            failure=probe.result(),
         )
         self._started_s[spec.name] = time.monotonic()
+        if probe.result() is not None:
+            self.wake()
+
+    async def _probe_repository(self, policy: BackupPolicy, location: str) -> asyncio.Task[RepositoryStalled | None]:
+        """Ask the repository once before each backup. A job that waits for it would delay all other backups."""
+        key, run_id = (policy.spec.name, location), policy.backups.run_id
+        if key not in self._probes or self._probes[key][0] != run_id:
+            probe = asyncio.create_task(self._find_stall(location))
+            self._probes[key] = run_id, probe
+            if not (await asyncio.wait([probe], timeout=_REPOSITORY_WAIT_S))[0]:
+                probe.add_done_callback(lambda _: self.wake())
+        return self._probes[key][1]
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
         location, drill_id = (

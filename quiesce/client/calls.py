@@ -31,6 +31,7 @@ from quiesce.client.routing import (
 )
 from quiesce.errors import (
     AwaitingRestore,
+    ClusterAwaitsRestore,
     DeadlineExceeded,
     NoAnswer,
     NoLeader,
@@ -204,6 +205,10 @@ class CallDispatcher:
         """Record a failed attempt. Raise its error if it was the `final` one, or if another attempt is not useful."""
         now_s = time.monotonic()
         can_retry = attempts.record_failure(self.router, address, error, now_s)
+        if isinstance(error, AwaitingRestore):
+            attempts.awaiting_restore |= {address}
+            if attempts.awaiting_restore.issuperset(self.router.addresses):
+                error, can_retry = ClusterAwaitsRestore(), False
         if address == self._batch_address:
             # Further reads must not follow those that wait for this node.
             self._batch_address = None
@@ -303,6 +308,8 @@ class RetryState:
     # The node that was asked last.
     address: str = ""
     tried: set[str] = field(default_factory=set)
+    # The nodes that have answered that they wait for a restore.
+    awaiting_restore: frozenset[str] = frozenset()
     timeout_count: int = 0
     backoff_count: int = 0
     # Some attempt may have taken effect although it failed.
@@ -557,6 +564,8 @@ class Discovery:
         return self._merge_discovery_errors(errors)
 
     def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:
+        if all(isinstance(error, AwaitingRestore) for error in errors):
+            return ClusterAwaitsRestore()
         for error in errors:
             if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
                 return error

@@ -23,6 +23,7 @@ from starlette.responses import Response
 
 from coordinator.health.report import fetch_health
 from coordinator.health.rules import check_web_certificate
+from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
@@ -150,14 +151,15 @@ class StatusPage:
     async def _read_health(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
         report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
-        report.conditions.extend(
-            condition.to_message() for condition in check_web_certificate(self._expiry, clock_ms())
-        )
+        reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
+        for condition in check_web_certificate(self._expiry, clock_ms()):
+            if condition.key not in reported_keys:
+                report.conditions.append(condition.to_message())
         return health_to_json(report)
 
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
         client = request.session.client
-        statuses = await client.admin.statuses()
+        statuses = await client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
         commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
         return {
             "cluster_id": client.cluster_id,

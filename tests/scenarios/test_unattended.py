@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import signal
@@ -11,12 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.addresses import format_members
+from coordinator.health.state import HealthState, fetch_node_state
+from quiesce.addresses import format_members, to_client_address
+from quiesce.client import AsyncClient
+from quiesce.errors import ClusterAwaitsRestore
 from quiesce.v1 import backup_pb2
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
 from tests.scenarios.backup import PEOPLE, SLOW, Backup
-from tests.scenarios.cli import quiesce
+from tests.scenarios.cli import quiesce, refused
 from tests.scenarios.cluster import Cluster
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
@@ -50,7 +54,10 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
     production.offsite_s3.send_signal(signal.SIGSTOP)
     try:
         production.run("policies", "run", "distant")
+        # This would fail with LeaseInUse if a job waited for the other repository.
+        production.run("backup")
         production.run("policies", "run", POLICY, "--wait")
+        until(lambda: "has not answered" in production.run("policies", "show", "distant"), 60, "the backup fails")
         until(lambda: "Repository offsite does not answer" in production.try_run("status").output, 60, "a condition")
     finally:
         production.offsite_s3.send_signal(signal.SIGCONT)
@@ -88,7 +95,23 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
     production.start()
     for command in ("status", "doctor"):
         until(lambda: "quiesce restore latest" in production.try_run(command).output, 30, command)  # noqa: B023
-    assert "`quiesce status`" in production.try_run("policies").error
+    for command in ("policies", "jobs", "backup", "databases"):
+        refused(production.try_run(command), ClusterAwaitsRestore)
+    production.run("restore", "latest")
+    production.run("policies", "resume", POLICY)
+
+
+def test_status_waits_for_a_slow_node(tmp_path: Path) -> None:
+    async def read_state_during_pause(cluster: Cluster) -> HealthState:
+        node = cluster.nodes[cluster.followers()[0]]
+        node.pause()
+        async with AsyncClient(addresses) as client:
+            asyncio.get_running_loop().call_later(3.2, node.resume)
+            return await fetch_node_state(client.admin, addresses, None)
+
+    with Cluster(tmp_path) as cluster:
+        addresses = [to_client_address(address) for address in cluster.members.values()]
+        assert len(asyncio.run(read_state_during_pause(cluster)).statuses) == len(addresses)
 
 
 def test_all_nodes_serve_after_two_have_exchanged_addresses(tmp_path: Path) -> None:

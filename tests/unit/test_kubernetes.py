@@ -231,6 +231,9 @@ def test_new_coordinator_waits_only_for_older_nodes(admin: mock.Mock) -> None:
     (container,) = get_pod_spec(objects, COORDINATORS)["initContainers"]
     run_script(*resolve_process(objects, container, {}))
     assert admin.status.call_count == 6
+    admin.status.side_effect = [old, current, current] * 2
+    with mock.patch("time.monotonic", side_effect=[0, 60, 3601]), pytest.raises(SystemExit, match="quiesce-0"):
+        run_script(*resolve_process(objects, container, {}))
 
 
 def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,6 +243,7 @@ def test_coordinator_command_line_is_valid(monkeypatch: pytest.MonkeyPatch) -> N
     config = parse_coordinator_config(parsed(start_coordinator, command[2:], variables))
     assert (config.advertise, config.cluster) == ("10.0.0.9:7100", tuple(NODES.values()))
     assert config.repositories == {"default": "s3://near/bank", "offsite": "s3://far/bank"}
+    assert config.web_servers == ("quiesce-web.quiesce.svc:2480",)
 
 
 @pytest.mark.parametrize("owner", [NODE_SET, COORDINATORS])

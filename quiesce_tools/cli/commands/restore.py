@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quiesce.addresses import format_members, parse_members
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, InvalidRequest, NotAwaitingRestore, Unavailable
+from quiesce.errors import (
+    ClusterAwaitsRestore,
+    DeadlineExceeded,
+    InvalidConfiguration,
+    InvalidRequest,
+    NotAwaitingRestore,
+    Unavailable,
+)
 from quiesce.text import format_amount, format_protection
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -306,7 +313,7 @@ def _restore_into_waiting_nodes(
     with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
             details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
-        except (DeadlineExceeded, Unavailable):
+        except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)
             raise
         manifest, plan = decode_manifest(details.manifest), RestorePlan()

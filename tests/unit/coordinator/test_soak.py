@@ -194,6 +194,7 @@ async def simulate_week(cluster: WeekCluster) -> tuple[list[ResourceUsage], list
         policies=policies,
         clock=unix_ms,
         locate=lambda name: name or "/repository",
+        find_stall=lambda _: asyncio.sleep(0),
     )
     await cluster.create_database("shop")
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]

@@ -29,6 +29,7 @@ spec:
       - name: wait-for-upgrade
         image: quiesce
         command: [python3, /etc/quiesce/wait_for_upgrade.py]
+        terminationMessagePolicy: FallbackToLogsOnError
         envFrom:
         - configMapRef: {name: quiesce-settings}
         resources:

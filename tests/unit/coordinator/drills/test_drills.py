@@ -62,6 +62,7 @@ class Coordinator:
             policies=self.policies,
             clock=lambda: self.time_ms,
             locate=lambda name: name or repository,
+            find_stall=lambda _: asyncio.sleep(0),
         )
         self.tasks: list[asyncio.Task[None]] = []
 

@@ -141,6 +141,12 @@ async def test_unknown_condition_is_not_resolved(site: Site) -> None:
     assert await site.run(a=[replace(UNREACHABLE, kind=ConditionKind.STATE_UNKNOWN)]) == ["a firing state-unknown"]
 
 
+async def test_condition_of_a_node_stays_while_it_is_down(site: Site) -> None:
+    await site.run(a=[DISK_LOW])
+    assert await site.run(a=[replace(DISK_LOW, kind=ConditionKind.NODE_DOWN)]) == ["a firing node-down"]
+    assert await site.run(a=[]) == ["a resolved disk-low", "a resolved node-down"]
+
+
 @pytest.mark.parametrize("fault", ["write", "scan", "hang"])
 async def test_each_coordinator_reports_once_without_the_cluster(
     site: Site, monkeypatch: pytest.MonkeyPatch, fault: str

@@ -142,6 +142,17 @@ async def test_slow_repository_keeps_its_status_until_the_probe_times_out(
     await asyncio.gather(*repositories._running_probes)
 
 
+async def test_only_a_hanging_repository_counts_as_stalled(
+    tmp_path: Path, mount: HangingMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location, repositories = new_repository(tmp_path), Repositories(new_threads())
+    for answering in (location, str(tmp_path / "missing")):
+        assert await repositories.find_stall(answering) is None
+    mount.hang(location)
+    monkeypatch.setattr(access, "_PROBE_TIMEOUT_S", TIMEOUT_S)
+    assert isinstance(await repositories.find_stall(location), RepositoryStalled)
+
+
 async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
     coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
     coordinator.snapshot("s0", START)

@@ -61,7 +61,10 @@ class Coordinator:
             policies=self.policies,
             clock=lambda: self.time_ms,
             locate=self.locate,
+            find_stall=self.find_stall,
         )
+        # If this is set, the repository `offsite` hangs. The event ends the wait for it.
+        self.offsite_timeout: asyncio.Event | None = None
         self.service = PoliciesService(
             policies=self.policies,
             scheduler=self.scheduler,
@@ -70,6 +73,12 @@ class Coordinator:
             lock_days=self.lock_days,
         )
         self.dead = False
+
+    async def find_stall(self, location: str) -> errors.RepositoryStalled | None:
+        if self.offsite_timeout is None or not location.endswith("-offsite"):
+            return None
+        await self.offsite_timeout.wait()
+        return errors.RepositoryStalled(repository=location, seconds=15)
 
     async def lock_days(self, location: str) -> int:
         return 30 if location.endswith("-offsite") else 0
@@ -116,7 +125,7 @@ async def running(cluster: FakeCluster, tmp_path: Path) -> AsyncIterator[tuple[C
         yield coordinator, client
 
 
-async def eventually(true: Callable[[], Awaitable[bool]]) -> None:
+async def eventually(true: Callable[[], Awaitable[object]]) -> None:
     async with asyncio.timeout(60):
         while not await true():  # noqa: ASYNC110 - no event reports it
             await asyncio.sleep(0.02)
@@ -317,6 +326,21 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
     cluster.worker_may_end.set()
     await wait_for_jobs(coordinator, 3)
     assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["a", "b", "a"]
+
+
+async def test_hanging_repository_does_not_delay_other_policies(running: tuple[Coordinator, AsyncPolicies]) -> None:
+    coordinator, client = running
+    coordinator.offsite_timeout = asyncio.Event()
+    hanging = make_policy_spec("a")
+    hanging.repository = "offsite"
+    for spec in (hanging, make_policy_spec("b")):
+        await client.create(spec)
+        await client.run(spec.name)
+    await eventually(lambda: list_job_ids(coordinator, "succeeded"))
+    assert [job.request.policy for job in await coordinator.jobs.list_jobs(0)] == ["b"]
+    coordinator.offsite_timeout.set()
+    await wait_for_jobs(coordinator, 1, "failed")
+    assert "has not answered" in (await client.get("a")).last_error
 
 
 @pytest.mark.parametrize("died", ["before the job began", "during the job", "after the job had ended"])

@@ -20,7 +20,9 @@ from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator
 from quiesce.client.connections import read_stream
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
+    AwaitingRestore,
     BatchTooLarge,
+    ClusterAwaitsRestore,
     DeadlineExceeded,
     EarlierWriteOpen,
     InvalidRequest,
@@ -126,6 +128,18 @@ async def test_permanent_error_is_not_retried(cluster: FakeCluster, client: Asyn
     with pytest.raises(StaleVersion, match="version 2, not 1"):
         await client.write("d", WRITE)
     assert calls(cluster, "Write") == [1, 0, 0]
+
+
+@pytest.mark.parametrize("method", ["ListMembers", "Get"])
+async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
+    cluster: FakeCluster, client: AsyncClient, method: str
+) -> None:
+    for node in cluster.nodes:
+        node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
+    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore latest"):
+        await client.get("d", [])
+    cluster.nodes[0].before[method] = []
+    await client.get("d", [])
 
 
 async def test_overloaded_call_is_retried(cluster: FakeCluster, client: AsyncClient) -> None:
