@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from quiesce_core.daemon import process
@@ -10,6 +11,15 @@ from quiesce_core.daemon import process
 def resident_bytes(pid: int) -> int:
     """Return the resident set of a process, without the files that it maps: those the kernel may take back."""
     return process.read_resident_bytes(Path(f"/proc/{pid}/status"))
+
+
+def read_peak_bytes(pid: int) -> int:
+    """Return the largest resident set that a process has had, with the files that it maps. 0: it has ended."""
+    try:
+        peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    except OSError:
+        return 0
+    return int(peak[1]) << 10 if peak else 0
 
 
 def list_descendants(root: int) -> list[tuple[int, str]]:

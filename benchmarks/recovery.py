@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from random import Random
@@ -24,7 +24,7 @@ import click
 
 from benchmarks import graph_export
 from benchmarks.graph_export import EDGES, VERTICES
-from benchmarks.memory_use import list_descendants, resident_bytes
+from benchmarks.memory_use import list_descendants, read_peak_bytes
 from benchmarks.report import rows_table, write_json
 from quiesce import RID
 from quiesce.records import update
@@ -72,9 +72,11 @@ class Site:
         variables = {"QUIESCE_CLUSTER": self.cluster.addresses, "QUIESCE_COORDINATOR": self.cluster.coordinator_address}
         requests, sent_bytes, began = len(self.proxy.requests), sum(self.proxy.answer_bytes), time.perf_counter()
         command = [sys.executable, *python_options, "-m", "quiesce_tools", *arguments]
-        with tempfile.TemporaryFile() as log, _watch_children(self.cluster.coordinator.pid) as child_bytes:
+        with tempfile.TemporaryFile() as log:
             process = subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
-            _, status, usage = os.wait4(process.pid, 0)
+            # The peak in `usage` would be at least that of this process.
+            with _watch_memory(process.pid, self.cluster.coordinator.pid) as peak_bytes:
+                _, status, usage = os.wait4(process.pid, 0)
             seconds = time.perf_counter() - began
             if status:
                 log.seek(0)
@@ -82,7 +84,7 @@ class Site:
         return Cost(
             seconds,
             usage.ru_utime + usage.ru_stime,
-            max(usage.ru_maxrss << 10, *child_bytes) / 2**20,
+            max(peak_bytes) / 2**20,
             len(self.proxy.requests) - requests,
             (sum(self.proxy.answer_bytes) - sent_bytes) / 1e6,
         )
@@ -119,15 +121,14 @@ class Site:
 
 
 @contextmanager
-def _watch_children(pid: int) -> Iterator[list[int]]:
-    """Yield a list that gets samples of the memory of the processes below a process."""
+def _watch_memory(command_pid: int, coordinator_pid: int) -> Iterator[list[int]]:
+    """Yield a list that gets samples of the peak memory of a command, and of the coordinator's children."""
     samples, ended = [0], threading.Event()
 
     def take_samples() -> None:
-        while not ended.wait(0.1):
-            # A process may end meanwhile.
-            with suppress(OSError):
-                samples.extend(resident_bytes(child) for child, _ in list_descendants(pid))
+        while not ended.wait(0.05):
+            children = (pid for pid, _ in list_descendants(coordinator_pid))
+            samples.extend(map(read_peak_bytes, (command_pid, *children)))
 
     thread = threading.Thread(target=take_samples)
     thread.start()
