@@ -744,8 +744,8 @@ class PassphraseRequired(QuiesceError, status=Status.FAILED_PRECONDITION):
     """
 
 
-class OrientDbBackupFile(QuiesceError, status=Status.INVALID_ARGUMENT):
-    """{file} is a zip archive, such as OrientDB's BACKUP DATABASE writes. Only OrientDB can read its storage files.
+class OrientDbBackupFile(MalformedExport, status=Status.INVALID_ARGUMENT):
+    """{file} looks like a zip archive, such as OrientDB's BACKUP DATABASE writes. Only OrientDB can read it.
     Convert it in OrientDB's console, which needs no server for that: `CONNECT ENV embedded:/tmp/convert root root`,
     `CREATE DATABASE old plocal users (admin identified by 'admin' role admin)`, `OPEN old admin admin`,
     `RESTORE DATABASE {file}`, `OPEN old USER PASSWORD` with a user of the backup, and `EXPORT DATABASE old.json.gz`.

@@ -40,7 +40,9 @@ class AtomicFile:
             self.file = os.fdopen(descriptor, "wb", buffering=buffer_bytes)
             self.file.truncate(0)
             if secret:
-                os.fchmod(descriptor, 0o600)
+                # A reused file may have another mode. FAT has no modes, and refuses this.
+                with contextlib.suppress(PermissionError):
+                    os.fchmod(descriptor, 0o600)
         except BlockingIOError:
             raise FileUnusable(file=path, detail="another process is writing it") from None
         except OSError as error:

@@ -90,7 +90,7 @@ class RecoveryPoint:
         """Read the definition of a database.
 
         Raises:
-            UnknownDatabase: the snapshot has no such database.
+            DatabaseNotInSnapshot: the snapshot has no such database.
             DamagedObject: the definition is missing or was changed.
         """
         [database] = self.open_databases([name])
@@ -130,7 +130,7 @@ class RecoveryPoint:
         return definition
 
     def list_rows(self, name: str) -> list[SegmentRow]:
-        """Return the rows of a database in the page table. Raises UnknownDatabase."""
+        """Return the rows of a database in the page table. Raises DatabaseNotInSnapshot."""
         number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
         if number is None:
             raise DatabaseNotInSnapshot(database=name, snapshot_id=self.manifest.snapshot_id)
@@ -252,7 +252,8 @@ class SnapshotDatabase:
 
     def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
         """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
-        places = [(cluster, _POSITION.pack(position)) for cluster, position in ids if min(cluster, position) >= 0]
+        valid_ids = ((cluster, position) for cluster, position in ids if cluster >= 0 and 0 <= position < 1 << 64)
+        places = [(cluster, _POSITION.pack(position)) for cluster, position in valid_ids]
         keys_by_page: dict[tuple[int, int], list[bytes]] = {}
         for cluster, key in places:
             keys_by_page.setdefault((cluster, int.from_bytes(key) // PAGE_POSITIONS), []).append(key)

@@ -51,7 +51,7 @@ class DatabaseToSave(NamedTuple):
 
 
 def select_databases_to_save(point: RecoveryPoint, names: Iterable[str]) -> list[DatabaseToSave]:
-    """Return databases of a recovery point for `save_snapshot_file`. Raises UnknownDatabase."""
+    """Return databases of a recovery point for `save_snapshot_file`. Raises DatabaseNotInSnapshot."""
 
     def read_frames(rows: list[SegmentRow]) -> Iterator[tuple[SegmentRow, bytes]]:
         for segment in point.read_segments(rows):

@@ -338,7 +338,7 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
     """Why a file is refused; any other error than those of a damaged file is a fault."""
     try:
         read_sections_and_records(path, chunk_bytes)
-    except (MalformedExport, OrientDbBackupFile, TruncatedExport) as error:
+    except (MalformedExport, TruncatedExport) as error:
         return error
     return None
 

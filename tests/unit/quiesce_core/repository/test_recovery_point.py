@@ -58,7 +58,7 @@ def test_database_has_its_definition_pages_and_records(tmp_path: Path) -> None:
     ]
     numbers = [json.loads(record.body)["n"] for records in shop.read_pages(pages[:1:-1]) for record in records]
     assert numbers == [-1, *range(2048, 2100)]
-    records = shop.get_records([(7, 0), (6, 2100), (6, 1024), (9, 0), (-1, 0), (6, -2), (6, 5)])
+    records = shop.get_records([(7, 0), (6, 2100), (6, 1024), (9, 0), (-1, 0), (6, -2), (6, 1 << 64), (6, 5)])
     assert [json.loads(record.body)["n"] for record in records] == [-1, 1024, 5]
     assert not point.open_database("empty").list_pages()
     with pytest.raises(UnknownDatabase):
