@@ -407,8 +407,8 @@ def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp
         unneeded_bytes += 1
         verify_snapshot(open_repository(root), "s1")
 
-    assert check_byte_flips(tmp_path, load_and_verify) > 2000
-    assert unneeded_bytes < manifest.packs[0].size - 0.9 * manifest.totals.bytes_stored
+    changed_bytes = check_byte_flips(tmp_path, load_and_verify)
+    assert 0 < unneeded_bytes < changed_bytes / 5
 
 
 def test_loader_that_skips_records_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

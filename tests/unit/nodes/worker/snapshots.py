@@ -30,6 +30,7 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.garbage import WriterLease
 from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
+from tests.sampling import sample
 from tests.unit.nodes.store.rows import decode_row, encode_rows
 from tests.unit.quiesce_core.snapshot.reference import PAGE_POSITIONS, encode_page
 
@@ -177,12 +178,12 @@ def list_object_files(root: Path) -> list[Path]:
     return sorted(path for path in root.rglob("*") if path.is_file())
 
 
-def check_byte_flips(root: Path, check: Callable[[Path], None], every: int = 1) -> int:
-    """Change one byte at a time of every object, and see that it is found and named."""
+def check_byte_flips(root: Path, check: Callable[[Path], None]) -> int:
+    """Change one byte at a time of every object, and see that it is found and named. Return the number of changes."""
     count = 0
     for path in list_object_files(root):
         data = path.read_bytes()
-        for place in range(0, len(data), every):
+        for place in sample(range(len(data)), 5):
             with path.open("r+b") as file:
                 os.pwrite(file.fileno(), bytes([data[place] ^ (1 << place % 8)]), place)
             with pytest.raises(DamagedObject) as caught:

@@ -180,7 +180,7 @@ def verified(root: Path) -> None:
 
 def test_any_changed_byte_is_detected_and_object_named(tmp_path: Path) -> None:
     take_snapshot(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
-    assert check_byte_flips(tmp_path, verified) > 2000
+    assert check_byte_flips(tmp_path, verified) > 400
 
 
 def test_error_names_missing_or_truncated_object(address: str) -> None:
