@@ -30,7 +30,7 @@ from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
 from coordinator.recovery.jobs import RecoveryJobs
 from coordinator.recovery.process import RecoveryProcesses
-from coordinator.recovery.service import RECOVERIES_SERVICE, RecoveriesService
+from coordinator.recovery.service import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
 from coordinator.repositories.access import Repositories, RepositoryThreads, resolve_repository
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import Pruner
@@ -143,6 +143,8 @@ def serve_recoveries(
     jobs = RecoveryJobs(
         client=client, processes=processes, leadership=leadership, clock_ms=clock_ms, new_id=generate_id
     )
+    if (authorizer := server.authorizer) is not None:
+        jobs.on_ended = lambda recovery: authorizer.audit.add(build_audit_entry(recovery))
     recovery_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, processes), server.grpc)
     return jobs
 

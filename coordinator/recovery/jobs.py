@@ -97,6 +97,8 @@ class RecoveryJobs:
         self._start_lock = asyncio.Lock()
         self._runners: dict[str, RecoveryRunner] = {}
         self._dry_run_count = 0
+        # Called with each job that this coordinator has ended.
+        self.on_ended: Callable[[Recovery], None] = lambda _: None
 
     async def run_as_leader(self) -> None:
         """Continue the jobs of earlier coordinators, and drop their hidden databases, until cancelled."""
@@ -207,8 +209,14 @@ class RecoveryJobs:
         runner = RecoveryRunner(entry, self._history, self._client, self._processes, self._clock_ms)
         self._runners[runner.job.id] = runner
         release_upload = self._processes.uploads.take_for_job(runner.job.message.request.upload_id)
-        runner.task.add_done_callback(lambda _: release_upload())
-        runner.task.add_done_callback(lambda _: self._runners.pop(runner.job.id))
+
+        def remove_runner(_task: object) -> None:
+            release_upload()
+            del self._runners[runner.job.id]
+            if not runner.job.running:
+                self.on_ended(runner.job.message)
+
+        runner.task.add_done_callback(remove_runner)
 
     async def follow(self, job_id: str, *, cancel: bool = False) -> AsyncIterator[RecoveryJob]:
         """Yield the states of a job up to its end. With `cancel`, end it as soon as possible.

@@ -19,6 +19,7 @@ from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UPLOAD_S
 from quiesce.text import clock_ms
 from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
     RECOVERY_STATE_UNSPECIFIED,
@@ -131,6 +132,28 @@ class RecoveriesService(recovery_pb2_grpc.RecoveriesServicer):
                     yield RecoveryEvent(recovery=recovery)
                     if recovery.HasField("error"):
                         raise error_from_message(recovery.error)
+
+
+def build_audit_entry(recovery: Recovery) -> AuditEntry:
+    """Return the entry for the end of a job. Its call has one, too, but may end earlier or die with its coordinator."""
+    request = recovery.request
+    subject = {
+        "job_id": recovery.id,
+        "snapshot_id": request.snapshot_id,
+        "database": request.database,
+        "target": get_target(request),
+        "records": str(recovery.report.records or ""),
+        "replaced": recovery.report.whole.replaced_database,
+    }
+    return AuditEntry(
+        chain=AUDIT_CHAIN_CALLS,
+        time_ms=recovery.ended_ms,
+        user=recovery.user,
+        call="Recoveries/Job",
+        subject={name: value for name, value in subject.items() if value},
+        result=recovery.error.reason or "OK",
+        count=1,
+    )
 
 
 def _validate_request(request: RecoverRequest) -> None:

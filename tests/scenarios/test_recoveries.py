@@ -112,10 +112,11 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
 
     def list_audited_results() -> set[str]:
         entries = json.loads(site.run("audit", "--output", "json"))["entries"]
-        own = [entry for entry in entries if (entry["user"], entry["call"]) == ("olga", "Recoveries/Run")]
-        return {f"{entry['result']} {entry['subject'].get('target', '')}".strip() for entry in own}
+        own = [entry for entry in entries if entry["user"] == "olga"]
+        return {f"{entry['call']} {entry['result']} {entry['subject'].get('target', '')}".strip() for entry in own}
 
-    until(lambda: list_audited_results() >= {"OK copy", "NOT_ALLOWED"}, 30, "the audit log has the calls")
+    expected = {"Recoveries/Run OK copy", "Recoveries/Job OK copy", "Recoveries/Run NOT_ALLOWED"}
+    until(lambda: list_audited_results() >= expected, 30, "the audit log has the calls")
 
 
 def read_table_commands() -> dict[str, list[str]]:
