@@ -133,7 +133,9 @@ def test_each_disaster_in_the_guide_takes_one_command(production: Production) ->
     with site.connect_application() as client:
         client.create_class("orders", "Customer", extends="V")
         hub, *others = (rid for rid, _ in client.write("orders", [create({}, class_name="Customer")] * 1_001))
-        client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, others))}]")
+        # One statement creates 500 edges at most.
+        for half in (others[:500], others[500:]):
+            client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")
         site.run("backup")
         original, writers = read_documents(client), hammer(client, 2)
 
