@@ -61,7 +61,8 @@ function Comparison({ source }) {
         ${["before", "after", "removed", "changed", "added"].map((column) =>
           html`<td class="number">${formatNumber(counts[column])}</td>`)}</tr>
         ${counts.name === chosenName && html`<tr key=${`${counts.name} records`}><td colspan="6" class="inside">
-          ${counts.command && html`<div class="remedy">Recover this class. Newer records stay.
+          ${counts.command && html`<div class="remedy">Recover this class. All changes of its old records are undone.
+            Added records stay.
             <${CopyableCommand} text=${counts.command} /></div>`}
           <${ChangedRecords} source=${source} counts=${counts} /></td></tr>`}`)}
       </tbody></table></div>`}
