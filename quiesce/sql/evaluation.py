@@ -242,6 +242,8 @@ def _compile_call(
         def follow_edges(row: Row) -> Any:
             value = start(row)
             labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
+            if isinstance(value, dict) and not isinstance(value, Document):
+                value = list(value.values())
             has_records = isinstance(value, RecordRow | RID) or is_collection(value)
             return graph_function(value, labels, context.links, context.catalog) if has_records else None
 

@@ -103,7 +103,7 @@ def _cast_to_boolean(value: Any) -> Any:
 
 def _cast_to_datetime(now: datetime, value: Any) -> Any:
     # As in OrientDB: a value that is not a time gives null.
-    if is_collection(value) or (isinstance(value, str) and value.isdigit()):
+    if is_collection(value) or isinstance(value, Mapping) or (isinstance(value, str) and value.isdigit()):
         return None
     try:
         return convert(value, ValueType.DATETIME, now.tzinfo or UTC)
@@ -117,13 +117,21 @@ def _cast_to_datetime(now: datetime, value: Any) -> Any:
 def _list_keys(value: Any) -> Any:
     if is_collection(value):
         return [key for item in list_items(value) for key in _list_keys(item) or ()]
+    _refuse_link(value, "keys")
     return EmbeddedSet(value) if isinstance(value, Mapping) else None
 
 
 def _list_map_values(value: Any) -> Any:
     if is_collection(value):
         return [field for item in list_items(value) for field in _list_map_values(item) or ()]
+    _refuse_link(value, "values")
     return list(value.values()) if isinstance(value, Mapping) else None
+
+
+def _refuse_link(value: Any, method: str) -> None:
+    # OrientDB returns the fields of the linked record, or null. That depends on whether it has loaded the record.
+    if get_type(value) is ValueType.LINK:
+        raise StatementNotSupported(what=f".{method}() of a link", instead=": select the record")
 
 
 _INTEGER, _STRING = ValueType.INTEGER, ValueType.STRING

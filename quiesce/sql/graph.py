@@ -105,9 +105,11 @@ def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:
             for direction in directions
             if isinstance(end := edge.get(direction), RID)
         ]
-        if len(directions) == 1 and not is_collection(value):
-            return endpoints[0] if endpoints else None
-        return LinkList(endpoints)
+        if is_collection(value):
+            return LinkList(endpoints)
+        if not endpoints:
+            return None
+        return endpoints[0] if len(directions) == 1 else LinkList(endpoints)
 
     return find_endpoints
 

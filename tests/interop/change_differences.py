@@ -41,7 +41,14 @@ from quiesce.sql.values import is_multi_value
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.v1.database_pb2 import PropertyDefinition
 from tests.interop import sql_differences
-from tests.interop.sql_differences import RunSelect, find_known_differences, flatten_value, has_own_text, is_unordered
+from tests.interop.sql_differences import (
+    RunSelect,
+    find_known_differences,
+    flatten_value,
+    has_own_text,
+    is_unordered,
+    may_have_extra_digits,
+)
 
 # Each name is the first cell of a row in docs/sql.md.
 OWN_CHANGES = "links and subqueries in an UPDATE or DELETE of several records"
@@ -147,6 +154,8 @@ def _inspect_stored_value(type_name: str, item_type: str, value: Any) -> Iterato
             yield from _inspect_stored_value(item_type, "", item)
     if type_name == "STRING" and has_own_text(value):
         yield sql_differences.TEXT_OF_OBJECTS
+    if type_name in ("STRING", "DOUBLE", "DECIMAL") and type_name != get_type(value) and may_have_extra_digits(value):
+        yield sql_differences.EXTRA_DIGITS
     if type_name in SCALAR_TYPES and (is_collection(value) or isinstance(value, Document)) and len(value) == 1:
         yield sql_differences.SUBQUERIES
     if (

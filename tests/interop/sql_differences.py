@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from itertools import combinations, permutations, product
@@ -16,7 +17,7 @@ from typing import Any, TypeAlias
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
-from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, unwrap_column
+from quiesce.sql.conversion import ValueType, get_type, is_collection, is_number, to_java_text, to_text, unwrap_column
 from quiesce.sql.functions import is_aggregate
 from quiesce.sql.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
@@ -30,7 +31,6 @@ from quiesce.sql.syntax import (
     Field,
     FunctionCall,
     IsDefined,
-    ListLiteral,
     MemberAccess,
     MethodCall,
     Projection,
@@ -39,7 +39,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.sql.values import is_multi_value
+from quiesce.sql.values import is_multi_value, list_values
 
 RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
 
@@ -54,28 +54,37 @@ SINGLE_VALUES = "a single value after IN or CONTAINSANY"
 DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
 ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
 TEXT_OF_OBJECTS = "text of a set, a map, a document, a link or bytes"
-BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `expand` and aggregates"
+BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, `.out()` and aggregates"
+EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
+BLANK_LINKS = "a blank text compared with a link"
+DECIMAL_TEXTS = "a DECIMAL equal to a text with more or fewer zeros"
+ITEM_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)` and `links[condition]`"
+EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
 NULL_IN_METHODS = "`replace` of null or with null"
 SMALL_AVERAGE = "`avg` of one BYTE or SHORT"
 MIXED_ORDER = "ORDER BY values of different types"
 DEFINED_PATHS = "`a.b IS DEFINED`, `a INSTANCEOF C`"
 NULL_CHAINS = "null as the result of two or more operators, as in `a * b - c`"
-BAGS = "`=`, CONTAINS a list, CONTAINSALL and CONTAINSANY on a LINKBAG or on `out()` and the like"
+BAGS = "`=`, CONTAINS a list, CONTAINSALL, CONTAINSANY, `keys()` and `values()` on a LINKBAG or on `out()` and the like"
 GRAPH_OPERANDS = "`out()` and the like before IN"
 ORDERED_THIS = "`SELECT @this` or `SELECT *, …` with ORDER BY"
-LOADED_LINKS = "a link of a linked record, after CONTAINS, before IN and a subquery, or compared with a text"
-LINKED_KEYS = "`keys()` of a document in a linked record"
+LOADED_LINKS = "a computed link next to CONTAINS, before IN and a subquery, or compared with a text or a list"
+LINKED_DOCUMENTS = "`keys()`, `size()` and `@rid` of a document in a linked record"
 ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
-    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_KEYS,
+    NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
+    DECIMAL_TEXTS, ITEM_COLLATION,
 )  # fmt: skip
 
-_SINGLE = ("=", "<>", "<", "<=", ">", ">=", "BETWEEN")
+_ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
+_SINGLE = ("=", "<>", *_ORDERING)
 _MEMBERSHIP = ("IN", "NOT IN", "CONTAINS", "CONTAINSALL", "CONTAINSANY", "CONTAINSVALUE")
 _BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "replace")
 _ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
+# They return one of their arguments.
+_CHOOSING_FUNCTIONS = ("coalesce", "ifnull", "if")
 _AGGREGATES = ("min", "max", "sum", "avg")
 _TIMES = (ValueType.DATE, ValueType.DATETIME)
 OTHER_TIME_TEXT = re.compile(r"\d+-\d+-\d+(T.*| \d+:\d+| \d+:\d+:\d+\..*)")
@@ -101,16 +110,14 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         differences.update(_inspect_syntax(operator, operands))
         for values in rows:
             differences.update(_inspect_values(operator, values))
-        if (
-            operator in (*_SINGLE, *_MEMBERSHIP)
-            and (isinstance(operands[1], MemberAccess) or operands[1] in item_operands)
-            and any(
-                isinstance(right, RID) and (operator == "CONTAINS" or isinstance(left, str)) for left, right in rows
-            )
-        ):
-            differences.add(LOADED_LINKS)
-        if operands and isinstance(operands[0], MemberAccess):
-            differences.update(_inspect_linked_values(operator, operands, [values[0] for values in rows]))
+        if operator in (*_SINGLE, *_MEMBERSHIP) and (_may_be_loaded(operands[1]) or operands[1] in item_operands):
+            differences.update(_inspect_loaded_right_operand(operator, rows))
+        if operator in _SINGLE and Field("ci") in operands and all(operand in item_operands for operand in operands):
+            differences.update(ITEM_COLLATION for value in flatten_value(rows) if _has_upper_case(value))
+        if operands and _may_be_loaded(operands[0]):
+            differences.update(_inspect_loaded_first_operand(operator, operands, rows))
+        if operator == "CONTAINS" and follows_edges(operands[0]) and any(is_collection(right) for _, right in rows):
+            differences.add(BAGS)
         if operator in (*_AGGREGATES, "GROUP", "ORDER"):
             differences.update(_inspect_column(operator, [values[0] for values in rows]))
     return differences
@@ -145,14 +152,15 @@ def _list_operations(statement: Any) -> Iterator[tuple[str, tuple[Any, ...]]]:
                 yield from (("BETWEEN", (operand, bound)) for bound in (low, high))
             case MethodCall(base, name, arguments):
                 yield name.lower(), (base, *arguments)
+                yield from [("EDGES OF", (base,))] * (name.lower() in GRAPH_FUNCTIONS)
             case FunctionCall(name, arguments) if name.lower() in GRAPH_FUNCTIONS:
                 yield name.lower(), (node,)
             case FunctionCall(name, arguments) if arguments != (Star(),):
                 yield name.lower(), arguments
             case Subscript(base, key):
                 yield "[]", (base, key)
-            case MemberAccess(base, _):
-                yield ".", (base,)
+            case MemberAccess(base, name):
+                yield from ((operator, (base,)) for operator in (".", f".{name}"))
             case IsDefined(operand, _):
                 yield "DEFINED", (operand,)
             case Select():
@@ -171,9 +179,13 @@ def _list_keys(select: Select) -> Iterator[tuple[str, tuple[Any, ...]]]:
 
 def follows_edges(expression: Any) -> bool:
     """Return whether the value of an expression may be that of `out()` or the like, an iterator in OrientDB."""
+    if isinstance(expression, Arithmetic) and expression.operator in ("||", "+"):
+        # With null on one side, the result is the other side.
+        sides = permutations((expression.left, expression.right))
+        return any(follows_edges(side) and isinstance(other, Field | MemberAccess | Subscript) for side, other in sides)
     if not isinstance(expression, FunctionCall | MethodCall):
         return False
-    passes_argument = expression.name.lower() in ("coalesce", "ifnull", "if")
+    passes_argument = expression.name.lower() in _CHOOSING_FUNCTIONS
     return expression.name.lower() in GRAPH_FUNCTIONS or (
         passes_argument and any(map(follows_edges, expression.arguments))
     )
@@ -184,10 +196,7 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
         isinstance(operand, Subquery) for operand in operands
     ):
         yield SUBQUERIES
-    if follows_edges(operands[0]) and (
-        operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY")
-        or (operator == "CONTAINS" and isinstance(operands[1], Subquery | ListLiteral))
-    ):
+    if follows_edges(operands[0]) and operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY", "keys", "values"):
         yield BAGS
     if operator in ("IN", "NOT IN") and follows_edges(operands[0]):
         yield GRAPH_OPERANDS
@@ -197,13 +206,38 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
         yield DEFINED_PATHS
 
 
-def _inspect_linked_values(operator: str, operands: tuple[Any, ...], values: list[Any]) -> Iterator[str]:
-    """Inspect the values of a first operand that follows a link. OrientDB gives them other Java classes."""
-    has_link = any(isinstance(value, RID) for value in values)
-    if operator in ("IN", "NOT IN") and isinstance(operands[1], Subquery) and has_link:
-        yield LOADED_LINKS
-    if operator == "keys" and any(isinstance(value, Document) for value in values):
-        yield LINKED_KEYS
+def _may_be_loaded(expression: Any) -> bool:
+    """Return whether an expression follows links or copies a collection. OrientDB then loads the linked records."""
+    match expression:
+        case FunctionCall(name, arguments):
+            return name.lower() in _CHOOSING_FUNCTIONS and any(map(_may_be_loaded, arguments))
+        case MethodCall(_, name, _):
+            return name.lower() in ("asset", "aslist")
+        case Arithmetic(operator, _, _):
+            return operator == "||"
+    return isinstance(expression, MemberAccess | Subscript)
+
+
+def _inspect_loaded_right_operand(operator: str, rows: list[list[Any]]) -> Iterator[str]:
+    for left, right in rows:
+        is_converted = isinstance(left, str) or (operator in ("=", "<>") and is_collection(left))
+        if isinstance(right, RID) and (is_converted or operator in ("CONTAINS", "CONTAINSALL")):
+            yield LOADED_LINKS
+
+
+def _inspect_loaded_first_operand(operator: str, operands: tuple[Any, ...], rows: list[list[Any]]) -> Iterator[str]:
+    for first, *others in rows:
+        has_link = any(isinstance(part, RID) for part in flatten_value(first))
+        if operator in ("IN", "NOT IN") and isinstance(operands[1], Subquery) and has_link:
+            yield LOADED_LINKS
+        if operator.startswith("CONTAINS") and isinstance(first, RID) and is_collection(others[0]):
+            yield LOADED_LINKS
+        if not any(isinstance(part, MemberAccess) for part in _walk(operands[0])):
+            continue
+        if operator in ("keys", "size") and isinstance(first, Document):
+            yield LINKED_DOCUMENTS
+        if operator == ".@rid" and any(isinstance(part, Document) for part in flatten_value(first)):
+            yield LINKED_DOCUMENTS
 
 
 def flatten_value(value: Any) -> Iterator[Any]:
@@ -218,8 +252,17 @@ def is_unordered(value: Any) -> bool:
     return get_type(value) in (ValueType.SET, ValueType.MAP, ValueType.DOCUMENT) and len(value) > 1
 
 
+def _has_upper_case(value: Any) -> bool:
+    return isinstance(value, str) and value != value.lower()
+
+
 def has_own_text(value: Any) -> bool:
     return any(is_unordered(part) or isinstance(part, Document | RID | bytes) for part in flatten_value(value))
+
+
+def may_have_extra_digits(value: Any) -> bool:
+    """Return whether Java may print a number with more digits than the fewest that identify it."""
+    return isinstance(value, float) and 1e7 <= abs(value) < math.inf and Decimal(to_text(value)) != Decimal(value)
 
 
 def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
@@ -242,6 +285,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
         if not by_name or get_type(first) is ValueType.SET:
             yield ORDER_OF_SETS
+    yield from _inspect_container(operator, values)
     if operator in ("both", "bothe") and first is not None:
         yield ORDER_OF_SETS
     if operator == "[]" and (
@@ -254,7 +298,26 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         yield from _inspect_number_size(first, 1 << 31)
 
 
+def _inspect_container(operator: str, values: list[Any]) -> Iterator[str]:
+    container = values[0]
+    if isinstance(container, bytes) and (operator == "EDGES OF" or (operator == "[]" and isinstance(values[1], str))):
+        yield BYTES
+    if operator in ("keys", "values") and isinstance(container, LinkBag):
+        yield BAGS
+    if operator == "EDGES OF" and is_multi_value(container):
+        items = list_values(container)
+        if is_unordered(container) and any(isinstance(item, RID) for item in items):
+            yield ORDER_OF_SETS
+        if any(isinstance(item, Document) for item in items):
+            yield EMBEDDED_VERTICES
+
+
 def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
+    is_printed = operator in (*_ON_TEXTS, "asdecimal") and (
+        operator != "+" or not all(value is None or is_number(value) for value in values)
+    )
+    if is_printed and any(map(may_have_extra_digits, flatten_value(values))):
+        yield EXTRA_DIGITS
     if operator in _ON_TEXTS and any(map(has_own_text, values)):
         yield TEXT_OF_OBJECTS
     if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
@@ -299,8 +362,7 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         yield from _inspect_number_size(left, 1 << 7)
     if left_type in _TIMES and isinstance(right, str) and OTHER_TIME_TEXT.fullmatch(right):
         yield TIME_TEXTS
-    if isinstance(left, str) and not isinstance(right, RID) and has_own_text(right):
-        yield TEXT_OF_OBJECTS
+    yield from _inspect_text_pair(operator, left, right)
     # Behind a link, OrientDB compares the first field of a document.
     has_field = any(
         isinstance(side, Document) and other in side.values() for side, other in permutations((left, right))
@@ -321,6 +383,19 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         column is not right and (get_type(column) is not left_type or is_multi_value(left))
     ):
         yield SUBQUERIES
+
+
+def _inspect_text_pair(operator: str, left: Any, right: Any) -> Iterator[str]:
+    if isinstance(left, str) and not isinstance(right, RID) and has_own_text(right):
+        yield TEXT_OF_OBJECTS
+    if isinstance(left, str) and may_have_extra_digits(right):
+        yield EXTRA_DIGITS
+    if isinstance(left, RID) and isinstance(right, str) and not right.strip() and operator in _ORDERING:
+        yield BLANK_LINKS
+    if isinstance(left, Decimal) and isinstance(right, str) and operator not in _ORDERING:
+        with suppress(ArithmeticError):
+            if Decimal(right) == left and not Decimal(right).same_quantum(left):
+                yield DECIMAL_TEXTS
 
 
 def _inspect_numbers(left: Any, right: Any, *, is_nested: bool) -> Iterator[str]:

@@ -2,7 +2,8 @@
 
 `QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
 
-Each query runs on a node, with indexes. The run without indexes reads a copy in memory, to save time.
+The queries read a copy in memory, without indexes. Each query whose plan an index changes also runs on a node with
+indexes, and so does a sample of the others. A query on a node takes five times as long.
 """
 
 from __future__ import annotations
@@ -18,8 +19,12 @@ from typing import Any
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import run_query
 from quiesce.sql.parser import parse_statement
+from quiesce.sql.planner import plan_query
+from quiesce.sql.syntax import Select
+from quiesce.sql.variables import walk_syntax_tree
 from tests.interop.engine import EngineFailed, OrientDbEngine
 from tests.interop.sql_differences import RunSelect, find_known_differences
 from tests.interop.sql_generator import INDEXES, SqlGenerator
@@ -31,6 +36,8 @@ from tests.unit.quiesce.sql.memory_database import MemoryDatabase
 QUERY_COUNT = int(os.environ.get("QUERIES") or 300)
 FIRST_SEED = int(os.environ.get("SEED") or 1)
 QUERIES_PER_SEED = 1_000
+# Of the queries that use no index, one of so many runs on the node.
+NODE_SAMPLE_STEP = 10
 MAX_REFUSED_SHARE = 0.05
 # More would mean that the documented differences hide too much. The share is about 5 %, but it depends on the records,
 # so a sample of one seed can reach 10 %.
@@ -43,6 +50,12 @@ def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
         return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
     except (InvalidStatement, StatementNotSupported, UnfitValue):
         return None
+
+
+def uses_index(text: str, plain: Catalog, indexed: Catalog) -> bool:
+    """Return whether indexes change the plan of a query, or of one of its subqueries."""
+    selects = [node for node in walk_syntax_tree(parse_statement(text)) if isinstance(node, Select)]
+    return any(plan_query(select, plain) != plan_query(select, indexed) for select in selects)
 
 
 def judge_query(text: str, engine_rows: list[dict[str, Any]] | None, rows: list[str] | None, run: RunSelect) -> str:
@@ -68,15 +81,17 @@ def compare_queries(
         for statement in INDEXES:
             client.command(name, statement)
         run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
-        for _ in range(count):
+        catalogs = Catalog(memory.message), Catalog(client.database(name))
+        for number in range(count):
             text = generator.query()
             try:
                 engine_rows = engine.sql(name, text)
             except EngineFailed:
                 engine_rows = None
-            rows, indexed_rows = run_or_refuse(text, run_select), run_or_refuse(text, run_indexed)
-            # An index may skip the record whose value makes a scan fail.
-            if rows is not None and indexed_rows != rows:
+            rows = run_or_refuse(text, run_select)
+            # A refused query is not repeated: an index may skip the record whose value makes a scan fail.
+            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, *catalogs))
+            if runs_on_node and (indexed_rows := run_or_refuse(text, run_indexed)) != rows:
                 yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
                 continue
             expected = [format_engine_row(row) for row in engine_rows or ()]

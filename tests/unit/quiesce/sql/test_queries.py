@@ -372,3 +372,18 @@ def test_traverse_keeps_a_limited_number_of_records(roads: MemoryDatabase) -> No
     queries = QueryExecutor(MemoryView(roads), MemoryLimits(rows=3))
     with pytest.raises(StatementTooLarge):
         list(queries.execute_select(parse_statement("traverse out() from Town")))
+
+
+@pytest.mark.parametrize("value", ["friend.keys()", "[friend].values()", "@this.keys()"])
+def test_fields_of_a_link_are_refused_and_not_empty(people: MemoryDatabase, value: str) -> None:
+    with pytest.raises(StatementNotSupported):
+        people.run(f"select {value} from Boss")
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("{'a': @rid}.out().name", ["Bob"]), ("bothV()", None), ("{'@type': 'd', 'i': 1}.asDateTime()", None)],
+)
+def test_methods_on_unusual_values_answer_as_orientdb(people: MemoryDatabase, value: str, expected: Any) -> None:
+    people.run("create edge from #6:0 to #6:1")
+    assert people.run(f"select {value} as v from #6:0") == [{"v": expected}]
