@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,9 +23,6 @@ class HttpReceiver(ThreadingHTTPServer):
         # The bodies of POST requests, and the paths of GET requests.
         self.reports: list[dict[str, Any]] = []
         self.heartbeats: list[str] = []
-        # When each of them has arrived, in Unix seconds.
-        self.report_times_s: list[float] = []
-        self.heartbeat_times_s: list[float] = []
         self.lock = threading.Lock()
         self.ended = threading.Event()
 
@@ -37,20 +33,19 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         assert self.headers["Content-Type"] == "application/json"
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self._answer(self.server.reports, self.server.report_times_s, body)
+        self._answer(self.server.reports, body)
 
     def do_GET(self) -> None:
         if self.path == _LOGIN_PATH:
             self.send_response(200)
             self.end_headers()
         else:
-            self._answer(self.server.heartbeats, self.server.heartbeat_times_s, self.path)
+            self._answer(self.server.heartbeats, self.path)
 
-    def _answer(self, accepted: list[Any], times_s: list[float], request: object) -> None:
+    def _answer(self, accepted: list[Any], request: object) -> None:
         status = self.server.status
         with self.server.lock:
             if status == 200:
-                times_s.append(time.time())
                 accepted.append(request)
             else:
                 self.server.refused_count += 1

@@ -1,15 +1,17 @@
 """Scheduled backups stop for many reasons. Each time the heartbeat stops, the webhook is called, and both recover.
 
-All rounds share one production site. Policies run every minute, so each round takes about two minutes. A backup must
-take only some seconds, so the machine must not be overloaded.
+All rounds share one production site, with a daily policy and with hourly ones. The test sets the wall clock of the
+coordinators forward. So it checks the real limits of one hour and of six hours, and does not wait for them.
 """
 
 from __future__ import annotations
 
+import json
 import shutil
+import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,17 +23,53 @@ from quiesce.text import clock_ms
 from quiesce_core.repository.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
 from tests.http_receiver import HttpReceiver, running_receiver
-from tests.scenarios.daemon import Daemon, until
-from tests.scenarios.production import NAME, Production, open_empty_site
+from tests.scenarios.condition_cases import add_startup_code, get_host, list_daemons
+from tests.scenarios.daemon import PATIENCE, until
+from tests.scenarios.people import make_database
+from tests.scenarios.production import NAME, POLICY, Production, open_empty_site
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.xdist_group("stopped-backups")]
 
-INTERVAL_S = 60
-# The policy that the faults of the whole site stop.
-MINUTELY = "minutely"
+HOUR_S, DAY_S = 3_600, 86_400
 # These policies have a repository of the same name in a directory.
 DIRECTORY_POLICIES = ("unmounted", "exchanged", "unwritable", "damaged")
-ROUND_POLICIES = ("paused", "deleted", "dropped", *DIRECTORY_POLICIES)
+HOURLY_POLICIES = ("healthy", "paused", "deleted", "dropped", *DIRECTORY_POLICIES)
+# The last part of the time for an alarm passes for real.
+_DELIVERY_S = 120
+# The test waits so long for a heartbeat that must not come. A slow machine cannot make this fail.
+_SILENCE_S = 15
+# Python runs this at the start of the coordinators. They notice a change of the clock soon, and end alerts at once.
+_ADJUSTABLE_CLOCK = """
+import pathlib, time
+real_time_ns = time.time_ns
+time.time_ns = lambda: real_time_ns() + int(pathlib.Path({offset_file!r}).read_bytes()) * 10**9
+time.time = lambda: time.time_ns() / 1e9
+
+from coordinator.monitoring import alerts
+from coordinator.schedule import scheduler
+
+scheduler.MAX_PAUSE_S = 3
+alerts.RESOLVE_MS = 1_000
+"""
+
+
+class WallClock:
+    """The wall clock of the coordinators. `offset_file` says by how many seconds it is ahead."""
+
+    def __init__(self, offset_file: Path) -> None:
+        self.offset_file = offset_file
+        offset_file.write_text("0")
+
+    def advance_to(self, unix_s: int) -> None:
+        new_file = self.offset_file.with_suffix(".new")
+        new_file.write_text(str(unix_s - int(time.time())))
+        new_file.replace(self.offset_file)
+
+    def advance_to_due_time(self, interval_s: int) -> int:
+        """Advance to the time at which policies with this interval are due next, and return it."""
+        due_s = ((int(time.time()) + int(self.offset_file.read_text())) // interval_s + 1) * interval_s
+        self.advance_to(due_s)
+        return due_s
 
 
 @dataclass(frozen=True)
@@ -41,39 +79,66 @@ class WatchedSite:
     production: Production
     receiver: HttpReceiver
     mounts: Path
-
-    def list_daemons(self, role: str) -> list[Daemon]:
-        return [host.daemons[role] for host in self.production.hosts.values() if role in host.daemons]
+    clock: WallClock
 
     def restart_coordinators(self) -> None:
-        for coordinator in self.list_daemons("coordinator"):
+        for coordinator in list_daemons(self.production, "coordinator"):
             coordinator.stop()
-        self.production.start(*self.list_daemons("coordinator"))
+        self.production.start(*list_daemons(self.production, "coordinator"))
 
     def create_directory_repository(self, name: str) -> None:
-        key_file = next(iter(self.production.hosts.values())).config / "repository.key"
+        key_file = get_host(self.production, 1).config / "repository.key"
         create_repository(str(self.mounts / name), {CLUSTER_LABEL: key_file.read_text().split()[0]}, clock_ms())
 
-    def create_policy(self, name: str) -> None:
-        options = ("--repository", name) if name in DIRECTORY_POLICIES else ()
-        options = ("--database", name) if name == "dropped" else options
-        self.production.run("policies", "create", name, "--every", f"{INTERVAL_S}s", *options)
+    def create_hourly_policy(self, name: str) -> None:
+        repository = ("--repository", name) if name in DIRECTORY_POLICIES else ()
+        database = ("--database", name) if name == "dropped" else ()
+        self.production.run("policies", "create", name, "--every", "1h", *repository, *database)
 
-    def count_heartbeats(self, policy: str) -> int:
-        return self.receiver.heartbeats.count(f"/ping/{policy}")
+    def count_heartbeats(self, policies: Collection[str]) -> dict[str, int]:
+        return {policy: self.receiver.heartbeats.count(f"/ping/{policy}") for policy in policies}
 
     def list_alerts(self, kind: ConditionKind, subject: str) -> list[dict[str, Any]]:
-        """Return the received alerts of a condition, oldest first. Each one gets the field `received_s`."""
-        return [
-            alert | {"received_s": received_s}
-            for received_s, body in zip(self.receiver.report_times_s, self.receiver.reports, strict=False)
-            for alert in body["alerts"]
-            if (alert["labels"]["kind"], alert["labels"]["subject"]) == (kind, subject)
-        ]
+        """Return the received alerts of a condition, oldest first."""
+        alerts = [alert for report in self.receiver.reports for alert in report["alerts"]]
+        return [alert for alert in alerts if (alert["labels"]["kind"], alert["labels"]["subject"]) == (kind, subject)]
 
     def is_firing(self, kind: ConditionKind, subject: str) -> bool:
         statuses = {alert["fingerprint"]: alert["status"] for alert in self.list_alerts(kind, subject)}
         return "firing" in statuses.values()
+
+    def wait_until_idle(self) -> None:
+        """Wait until a coordinator answers, and no policy has a backup that runs."""
+
+        def is_idle() -> bool:
+            answer = self.production.try_run("policies", "--output", "json")
+            return not answer.code and not any(policy["running"] for policy in json.loads(answer.output)["policies"])
+
+        until(is_idle, 60, "no backup of a policy runs", every_s=1)
+
+    def wait_for_backups(self, heartbeat_counts: dict[str, int], interval_s: int) -> None:
+        """Wait until these policies have more heartbeats, by their next due time, and no alert about them is left."""
+        policies = heartbeat_counts.keys()
+
+        def have_heartbeats() -> bool:
+            return all(count > heartbeat_counts[policy] for policy, count in self.count_heartbeats(policies).items())
+
+        def has_seen_snapshots(address: str) -> bool:
+            report = json.loads(self.production.try_run("status", "--coordinator", address, "--output", "json").output)
+            problems = {(condition["kind"], condition["subject"]) for condition in report["conditions"]}
+            return problems.isdisjoint(conditions)
+
+        conditions = [(ConditionKind.CLUSTER_UNREACHABLE, ""), (ConditionKind.STATE_UNKNOWN, "")]
+        for kind in (ConditionKind.SNAPSHOT_TOO_OLD, ConditionKind.NO_SNAPSHOT, ConditionKind.POLICY_MISSING):
+            conditions += [(kind, policy) for policy in policies]
+        self.wait_until_idle()
+        if not have_heartbeats():
+            self.clock.advance_to_due_time(interval_s)
+            until(have_heartbeats, 60, "the heartbeats return")
+            self.wait_until_idle()
+        addresses = [f"{self.production.subnet}.{number}:7100" for number in (1, 2)]
+        until(lambda: all(map(has_seen_snapshots, addresses)), 30, "both coordinators see the snapshots")
+        until(lambda: not any(self.is_firing(*condition) for condition in conditions), 30, "the alerts end")
 
 
 @pytest.fixture(scope="module")
@@ -81,22 +146,23 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedSite]:
     directory = tmp_path_factory.mktemp("stopped-backups")
     with running_receiver() as receiver, open_empty_site(directory) as production:
         production.create()
-        site = WatchedSite(production, receiver, directory / "mnt")
+        site = WatchedSite(production, receiver, directory / "mnt", WallClock(directory / "clock-offset"))
         lines = [f'webhook = "{receiver.url}/hook"']
-        lines += [f'heartbeats.{name} = "{receiver.url}/ping/{name}"' for name in (MINUTELY, *ROUND_POLICIES)]
+        lines += [f'heartbeats.{name} = "{receiver.url}/ping/{name}"' for name in (POLICY, *HOURLY_POLICIES)]
         for name in DIRECTORY_POLICIES:
             site.create_directory_repository(name)
             lines.append(f'repositories.{name} = "{site.mounts / name}"')
-        for file in production.operator.parent.glob("*/etc/quiesce/coordinator.toml"):
+        for host in (get_host(production, 1), get_host(production, 2)):
+            host.daemons["coordinator"].stop()
+            file = host.config / "coordinator.toml"
             file.write_text(file.read_text() + "\n".join(lines) + "\n")
-        site.restart_coordinators()
-        production.wait_for_coordinator()
-        site.create_policy(MINUTELY)
-        production.run("policies", "run", MINUTELY, "--wait")
+            add_startup_code(host, "coordinator", _ADJUSTABLE_CLOCK.format(offset_file=str(site.clock.offset_file)))
+        production.start(*list_daemons(production, "coordinator"))
+        site.wait_for_backups({POLICY: 0}, DAY_S)
         yield site
 
 
-# --- faults. The code after `yield` is the remedy.
+# --- Faults. The code after `yield` is the remedy.
 
 
 @contextmanager
@@ -110,7 +176,7 @@ def pause_policy(site: WatchedSite) -> Iterator[None]:
 def delete_policy(site: WatchedSite) -> Iterator[None]:
     site.production.run("policies", "delete", "deleted", "--yes")
     yield
-    site.create_policy("deleted")
+    site.create_hourly_policy("deleted")
 
 
 @contextmanager
@@ -164,14 +230,17 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
         for directory in site.production.operator.parent.glob("*/etc/quiesce/certs/coordinator-*"):
             issue_certificate(site.production.operator / NAME / "certs", directory.name, directory, days=days)
 
-    issue_certificates(10 / 86_400)
+    coordinators, text = list_daemons(site.production, "coordinator"), ConditionKind.CLUSTER_UNREACHABLE
+    counts = {daemon: daemon.log.read_text().count(text) for daemon in coordinators}
+    issue_certificates(5 / DAY_S)
+    until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in coordinators), 30, "expiry")
     yield
     issue_certificates(365)
 
 
 @contextmanager
 def kill_majority(site: WatchedSite) -> Iterator[None]:
-    nodes = site.list_daemons("node")[:2]
+    nodes = list_daemons(site.production, "node")[:2]
     for node in nodes:
         node.kill()
     yield
@@ -180,19 +249,19 @@ def kill_majority(site: WatchedSite) -> Iterator[None]:
 
 @contextmanager
 def freeze_nodes(site: WatchedSite) -> Iterator[None]:
-    for node in site.list_daemons("node"):
+    for node in list_daemons(site.production, "node"):
         node.pause()
     yield
-    for node in site.list_daemons("node"):
+    for node in list_daemons(site.production, "node"):
         node.resume()
 
 
 @contextmanager
 def start_coordinators_without_cluster(site: WatchedSite) -> Iterator[None]:
     site.production.kill()
-    site.production.start(*site.list_daemons("coordinator"))
+    site.production.start(*list_daemons(site.production, "coordinator"))
     yield
-    site.production.start(*site.list_daemons("node"))
+    site.production.start(*list_daemons(site.production, "node"))
 
 
 @contextmanager
@@ -207,6 +276,13 @@ def kill_bucket_server(site: WatchedSite) -> Iterator[None]:
     site.production.s3.kill()
     yield
     site.production.s3.start()
+
+
+@contextmanager
+def freeze_bucket_server(site: WatchedSite) -> Iterator[None]:
+    site.production.s3.send_signal(signal.SIGSTOP)
+    yield
+    site.production.s3.send_signal(signal.SIGCONT)
 
 
 @contextmanager
@@ -231,9 +307,12 @@ def forget_drained_node(site: WatchedSite) -> Iterator[None]:
 
 @contextmanager
 def run_endless_backup(site: WatchedSite) -> Iterator[None]:
-    job_id = site.production.run_json("backup", "--full", "--rate-limit", "1", "--detach")["id"]
+    with site.production.connect_application() as client:
+        make_database(client, people=10_000, database="large")
+    job_id = site.production.run_json("backup", "--full", "--rate-limit", "2k", "--detach")["id"]
     yield
     site.production.run("jobs", "cancel", job_id)
+    site.production.run("databases", "drop", "large", "--yes")
 
 
 @dataclass(frozen=True)
@@ -241,7 +320,7 @@ class Reason:
     """A fault, the policy that it stops, and the condition that the webhook must get. None: no coordinator lives."""
 
     fault: Callable[[WatchedSite], AbstractContextManager[None]]
-    policy: str = MINUTELY
+    policy: str = POLICY
     kind: ConditionKind | None = ConditionKind.SNAPSHOT_TOO_OLD
 
     @property
@@ -249,52 +328,38 @@ class Reason:
         return "" if self.kind is ConditionKind.CLUSTER_UNREACHABLE else self.policy
 
 
-def wait_for_quiet_moment(site: WatchedSite, reasons: Sequence[Reason]) -> float:
-    """Wait until all is well, and the runs of this minute have ended. Return when the next runs are due."""
-    receiver = site.receiver
+def check_round(site: WatchedSite, reasons: Sequence[Reason], interval_s: int, healthy: Collection[str] = ()) -> None:
+    """Cause faults at the same time, check the alarms, apply the remedies, and check the recovery.
 
-    def is_quiet() -> bool:
-        now_s = time.time()
-        minute_s = now_s - now_s % INTERVAL_S
-        times_s = dict(zip(receiver.heartbeats, receiver.heartbeat_times_s, strict=False))
-        policies = {MINUTELY, *(reason.policy for reason in reasons)}
-        return (
-            3 < now_s - minute_s < 40
-            and all(times_s.get(f"/ping/{policy}", 0) > minute_s for policy in policies)
-            and not any(reason.kind and site.is_firing(reason.kind, reason.subject) for reason in reasons)
-        )
-
-    until(is_quiet, INTERVAL_S, "all policies succeed, and their alerts have ended")
-    return (time.time() // INTERVAL_S + 1) * INTERVAL_S
-
-
-def check_round(site: WatchedSite, reasons: Sequence[Reason]) -> None:
-    """Cause faults at the same time, check the alarms, apply the remedies, and check the recovery."""
-    due_s = wait_for_quiet_moment(site, reasons)
+    All policies of the round have this interval. The `healthy` ones must continue, without an alarm.
+    """
     conditions = [(reason.kind, reason.subject) for reason in reasons if reason.kind]
     known_counts = {condition: len(site.list_alerts(*condition)) for condition in conditions}
-    with ExitStack() as faults:
-        for reason in reasons:
-            faults.enter_context(reason.fault(site))
-        heartbeat_counts = {reason.policy: site.count_heartbeats(reason.policy) for reason in reasons}
-        # No assertion here: the remedies must be applied for the next round.
-        while time.time() < due_s + INTERVAL_S and not (
-            time.time() > due_s + INTERVAL_S / 2 and all(site.is_firing(*condition) for condition in conditions)
-        ):
-            time.sleep(0.2)
-        alerts = {condition: site.list_alerts(*condition)[count:] for condition, count in known_counts.items()}
-        later_counts = {policy: site.count_heartbeats(policy) for policy in heartbeat_counts}
-    assert later_counts == heartbeat_counts, "the heartbeat stops"
-    for condition, condition_alerts in alerts.items():
-        print(condition, [f"{alert['received_s'] - due_s:+.0f} s" for alert in condition_alerts])
-        assert condition_alerts, f"{condition} is reported within one interval after the due time"
-        assert [alert["status"] for alert in condition_alerts] in (["firing"], ["firing"] * 2), "once per coordinator"
-    until(
-        lambda: all(site.count_heartbeats(policy) > count for policy, count in heartbeat_counts.items()),
-        INTERVAL_S,
-        "the heartbeats return",
-    )
-    until(lambda: not any(site.is_firing(*condition) for condition in conditions), 30, "the alerts end")
+    heartbeat_counts = site.count_heartbeats([reason.policy for reason in reasons])
+    healthy_counts = site.count_heartbeats(healthy)
+    try:
+        # `closing` applies the remedies also after a failure. The next round needs them.
+        with closing(ExitStack()) as faults:
+            for reason in reasons:
+                faults.enter_context(reason.fault(site))
+            due_s = site.clock.advance_to_due_time(interval_s)
+            time.sleep(_SILENCE_S)
+            if healthy:
+                site.wait_until_idle()
+                assert all(site.count_heartbeats(healthy)[policy] > healthy_counts[policy] for policy in healthy)
+            site.clock.advance_to(due_s + min(interval_s, 6 * HOUR_S) - _DELIVERY_S)
+            until(
+                lambda: all(site.is_firing(*condition) for condition in conditions),
+                _DELIVERY_S / PATIENCE,
+                f"the webhook gets {conditions}",
+            )
+            assert site.count_heartbeats(heartbeat_counts) == heartbeat_counts, "the heartbeats stop"
+            for condition, count in known_counts.items():
+                statuses = [alert["status"] for alert in site.list_alerts(*condition)[count:]]
+                assert statuses in (["firing"], ["firing"] * 2), f"each coordinator reports {condition} once at most"
+            assert not any(site.is_firing(ConditionKind.SNAPSHOT_TOO_OLD, policy) for policy in healthy)
+    finally:
+        site.wait_for_backups(heartbeat_counts, interval_s)
 
 
 @pytest.mark.parametrize(
@@ -306,6 +371,7 @@ def check_round(site: WatchedSite, reasons: Sequence[Reason]) -> None:
         Reason(start_coordinators_without_cluster, kind=ConditionKind.CLUSTER_UNREACHABLE),
         Reason(kill_everything, kind=None),
         Reason(kill_bucket_server),
+        Reason(freeze_bucket_server),
         Reason(exchange_keys),
         Reason(forget_drained_node),
         Reason(run_endless_backup),
@@ -313,13 +379,14 @@ def check_round(site: WatchedSite, reasons: Sequence[Reason]) -> None:
     ids=lambda reason: reason.fault.__name__,
 )
 def test_fault_of_the_site_raises_both_alarms(site: WatchedSite, reason: Reason) -> None:
-    check_round(site, [reason])
+    check_round(site, [reason], DAY_S)
 
 
 def test_faults_of_single_policies_raise_both_alarms(site: WatchedSite) -> None:
     site.production.run("databases", "create", "dropped")
-    for name in ROUND_POLICIES:
-        site.create_policy(name)
+    for name in HOURLY_POLICIES:
+        site.create_hourly_policy(name)
+    site.wait_for_backups(dict.fromkeys(HOURLY_POLICIES, 0), HOUR_S)
     reasons = [
         Reason(pause_policy, "paused"),
         Reason(delete_policy, "deleted", ConditionKind.POLICY_MISSING),
@@ -329,4 +396,4 @@ def test_faults_of_single_policies_raise_both_alarms(site: WatchedSite) -> None:
         Reason(refuse_manifests, "unwritable"),
         Reason(damage_format_file, "damaged"),
     ]
-    check_round(site, reasons)
+    check_round(site, reasons, HOUR_S, healthy=["healthy"])
