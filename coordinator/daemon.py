@@ -365,7 +365,7 @@ async def _serve_cluster(
             if not is_replaced:
                 notify_systemd("STOPPING=1")
             monitor_task.cancel()
-            await _hand_over_work(jobs, drills, leadership)
+            await asyncio.gather(_hand_over_work(jobs, drills, leadership), asyncio.wait([monitor_task]))
             for task in (leader_task, lease_task, health_task, members_task, divergence_task, drills_ready):
                 task.cancel()
             await server.stop(STOP_CALLS_S)

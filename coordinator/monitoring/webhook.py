@@ -75,10 +75,17 @@ class Webhook:
         self._retry_at_ms = 0
 
     async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
-        """Send reports until cancelled."""
+        """Send reports until cancelled. A report that has begun then gets some seconds to finish."""
         await monitor.refreshed.wait()
         while True:
-            await self.report_conditions(monitor.conditions, client, is_leader=is_leader())
+            report = asyncio.create_task(self.report_conditions(monitor.conditions, client, is_leader=is_leader()))
+            try:
+                await asyncio.shield(report)
+            except asyncio.CancelledError:
+                # No coordinator would report the end of an alert that was sent, but not stored.
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(report, _STOP_TIMEOUT_S)
+                raise
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
     async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:

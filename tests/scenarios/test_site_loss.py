@@ -72,7 +72,7 @@ def probe(url: str) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(200)
+@pytest.mark.timeout(400)
 def test_nodes_without_data_wait_for_restore_and_keep_users(production: Production) -> None:
     expected = write_and_back_up(production, 100)
     refused(production.try_run("restore", "latest"), NotAwaitingRestore)

@@ -126,9 +126,9 @@ class WatchedSite:
         def has_seen_snapshots(address: str) -> bool:
             report = json.loads(self.production.try_run("status", "--coordinator", address, "--output", "json").output)
             problems = {(condition["kind"], condition["subject"]) for condition in report["conditions"]}
-            return problems.isdisjoint(conditions)
+            return problems.isdisjoint([*conditions, (ConditionKind.STATE_UNKNOWN, "")])
 
-        conditions = [(ConditionKind.CLUSTER_UNREACHABLE, ""), (ConditionKind.STATE_UNKNOWN, "")]
+        conditions = [(ConditionKind.CLUSTER_UNREACHABLE, "")]
         for kind in (ConditionKind.SNAPSHOT_TOO_OLD, ConditionKind.NO_SNAPSHOT, ConditionKind.POLICY_MISSING):
             conditions += [(kind, policy) for policy in policies]
         self.wait_until_idle()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -77,6 +78,21 @@ async def test_condition_is_reported_once_and_then_its_end(site: Site) -> None:
     for field in ("labels", "fingerprint", "startsAt"):
         assert first["alerts"][0][field] == last["alerts"][0][field]
     assert first["alerts"][0]["labels"]["alertname"] == "QuiesceSnapshotTooOld"
+
+
+async def test_alert_that_is_sent_during_a_stop_ends_after_the_restart(site: Site) -> None:
+    def stop_coordinator() -> bool:
+        asyncio.get_running_loop().call_soon(task.cancel)
+        return True
+
+    monitor: Any = SimpleNamespace(refreshed=asyncio.Event(), conditions=[TOO_OLD])
+    monitor.refreshed.set()
+    task = asyncio.create_task(site.webhooks["a"].run(monitor, site.cluster, is_leader=stop_coordinator))
+    await asyncio.wait([task])
+    assert task.cancelled()
+    site.restart("a")
+    await site.run(a=[])
+    assert [report["status"] for report in site.receiver.reports] == ["firing", "resolved"]
 
 
 async def test_lasting_condition_is_repeated_daily(site: Site) -> None:
