@@ -89,6 +89,7 @@ def _answers(address: str) -> bool:
 def open_blocking_channel(address: str, *more_options: tuple[str, str]) -> grpc.Channel:
     """Return a channel for blocking calls that trusts the certificate of the tests."""
     options = [("grpc.ssl_target_name_override", tls.DNS_NAME), ("grpc.use_local_subchannel_pool", 1), *more_options]
+    options.append(("grpc.enable_http_proxy", 0))
     if ca := get_daemon_credentials()["ca"]:
         return grpc.secure_channel(address, grpc.ssl_channel_credentials(Path(ca).read_bytes()), options=options)
     return grpc.insecure_channel(address, options=options)
