@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import TracebackType
 from typing import Self
-from unittest import mock
 
 import grpc
 import pytest
@@ -39,8 +38,7 @@ def use_test_certificate(directory: Path) -> None:
     create_authority(directory)
     issue_certificate(directory, "tests", directory / "tests", days=2)
     # Daemons and commands sign their tokens. The client library cannot, so it gets one that outlasts the tests.
-    with mock.patch.object(signed_tokens, "_TOKEN_TTL_S", 86_400):
-        token = signed_tokens.sign_token(directory / "tests" / "tls.crt", directory / "tests" / "tls.key")
+    token = signed_tokens.sign_token(directory / "tests" / "tls.crt", directory / "tests" / "tls.key", ttl_s=86_400)
     values = (str(directory / "tests"), str(directory / "ca.crt"), token)
     os.environ.update(zip(CREDENTIAL_VARIABLES, values, strict=True))
 
