@@ -100,11 +100,7 @@ class Compactor:
         """Remove the ballast file if the node needs its space, and create it if there is enough again. Blocking."""
         watermark, ballast = self._watermark, self.ballast
         missing_bytes = ballast.target_bytes - ballast.size_bytes
-        if (
-            self.lacks_space
-            or watermark.free < watermark.floor
-            or (watermark.may_use_reserve and watermark.nearly_exhausted)
-        ):
+        if self.lacks_space or watermark.needs_ballast:
             # A running compaction could take this space too, and leave none for the next start.
             if ballast.size_bytes and not self._store.engine.is_compacting():
                 ballast.release()

@@ -100,7 +100,8 @@ class FreeSpaceMonitor:
         self._consensus.report_disk_state(DiskState(watermark.full, refuses_writes, dropped_databases, is_exhausted))
         # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
         leader = self._consensus.get_leader_disk_state()
-        watermark.may_use_reserve = leader.refuses_writes or leader.dropped_databases > dropped_databases
+        watermark.awaits_drop = leader.dropped_databases > dropped_databases
+        watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
 
     async def _monitor_disk(self) -> None:
         watermark, was_full = self._watermark, False

@@ -43,6 +43,10 @@ class Watermark:
         self.missing_ballast_bytes = 0
         # Whether this follower may use its reserve to catch up. The monitor sets it.
         self.may_use_reserve = False
+        # Whether the leader has dropped a database that this follower still has. The monitor sets it.
+        self.awaits_drop = False
+        # Whether even the reserve was too small for the last append.
+        self._is_stuck = False
         # The size of the commands that were admitted and have no outcome yet. Only the event loop changes it.
         self.pending_bytes = 0
         self._written_bytes = 0
@@ -77,6 +81,11 @@ class Watermark:
         """Whether the node has used up the part of the reserve that is meant for following the log."""
         return self.free < self.append_threshold
 
+    @property
+    def needs_ballast(self) -> bool:
+        """Whether the node needs the space of its ballast file. A follower that keeps up saves it for a start."""
+        return self.free < self.floor or (self.nearly_exhausted and (self._is_stuck or self.awaits_drop))
+
     def measure_free_space(self) -> None:
         """Measure the free space, and update `full`. Blocking."""
         written_bytes = self._written_bytes
@@ -102,6 +111,7 @@ class Watermark:
         """Return whether a follower accepts a message of `size_bytes` bytes with entries. If so, count it."""
         uses_reserve = self.may_use_reserve or size_bytes <= SMALL_APPEND_BYTES
         accepted = self._has_space(size_bytes, self.floor // 2 if uses_reserve else self.append_threshold)
+        self._is_stuck = self.may_use_reserve and not accepted
         if accepted:
             self.count_written_bytes(size_bytes)
         return accepted

@@ -69,8 +69,10 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
 
         cluster.kill()
         if rng.random() < 0.5:
-            # Another program takes the rest.
-            for disk in disks.values():
+            # Another program takes the rest. A node that has needed its ballast would have nothing left to remove.
+            disks_with_ballast = [disk for disk in disks.values() if (disk / "ballast").exists()]
+            assert len(disks_with_ballast) >= 2
+            for disk in disks_with_ballast:
                 fill_disk(disk, leave=0)
         for daemon in [*cluster.nodes.values(), cluster.coordinator]:
             daemon.start()

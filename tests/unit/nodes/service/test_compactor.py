@@ -134,6 +134,16 @@ def test_drop_that_does_not_fit_takes_the_ballast(node: Node) -> None:
     assert node.data.ballast.exists()
 
 
+def test_follower_keeps_the_ballast_while_its_reserve_takes_the_log(node: Node) -> None:
+    node.set_free_bytes(10 * RESERVE)
+    node.watermark.may_use_reserve = True
+    for append_bytes, fits in ((MEBIBYTE, True), (RESERVE // 4, False)):
+        node.set_free_bytes(RESERVE // 4)
+        assert node.watermark.admit_append(append_bytes) is fits
+        node.set_free_bytes(RESERVE // 4)
+        assert node.data.ballast.exists() is fits
+
+
 def test_compactions_pause_while_they_do_not_fit(node: Node) -> None:
     engine = node.store.engine
     for free_bytes, paused in ((RESERVE, False), (RESERVE // 4 + engine.memtable_bytes + MEBIBYTE, True)):
