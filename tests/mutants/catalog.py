@@ -1697,6 +1697,20 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         changes={"alert.condition.key not in ended_keys": "True"},
     ),
     Mutant(
+        "a-stop-interrupts-the-report",
+        breaks="an alert that is sent while its coordinator stops never ends",
+        kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k during_a_stop",
+        where="coordinator.monitoring.webhook:Webhook.run",
+        changes={"await asyncio.wait_for(report, _STOP_TIMEOUT_S)": "report.cancel()"},
+    ),
+    Mutant(
+        "a-follower-wastes-its-ballast",
+        breaks="after ordinary writes, a node cannot start if another program fills its disk",
+        kill="pytest tests/unit/nodes/service/test_compactor.py -k keeps_the_ballast",
+        where="nodes.service.watermark:Watermark.admit_append",
+        changes={"self.may_use_reserve and not accepted": "self.may_use_reserve"},
+    ),
+    Mutant(
         "coordinators-ignore-each-other",
         breaks="each coordinator reports each condition",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k reported_once",
