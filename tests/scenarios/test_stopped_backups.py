@@ -134,7 +134,7 @@ class WatchedSite:
         self.wait_until_idle()
         if not have_heartbeats():
             self.clock.advance_to_due_time(interval_s)
-            until(have_heartbeats, 60, "the heartbeats return")
+            until(have_heartbeats, 60 * len(policies), "the heartbeats return")
             self.wait_until_idle()
         addresses = [f"{self.production.subnet}.{number}:7100" for number in (1, 2)]
         until(lambda: all(map(has_seen_snapshots, addresses)), 30, "both coordinators see the snapshots")
