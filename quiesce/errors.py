@@ -740,7 +740,7 @@ class SnapshotFileLocked(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class PassphraseRequired(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The repository is encrypted, so the file needs a passphrase of its own. Pass --passphrase-file, or set
-    QUIESCE_PASSPHRASE_FILE. To write the records without encryption, run `quiesce snapshots save` with --plain.
+    QUIESCE_PASSPHRASE_FILE. To write the records without encryption, pass --plain.
     """
 
 
@@ -749,7 +749,7 @@ class OrientDbBackupFile(MalformedExport, status=Status.INVALID_ARGUMENT):
     Convert it in OrientDB's console, which needs no server for that: `CONNECT ENV embedded:/tmp/convert root root`,
     `CREATE DATABASE old plocal users (admin identified by 'admin' role admin)`, `OPEN old admin admin`,
     `RESTORE DATABASE {file}`, `OPEN old USER PASSWORD` with a user of the backup, and `EXPORT DATABASE old.json.gz`.
-    Then run `quiesce import old.json.gz`.
+    Then run `quiesce import old.json.gz --database old`.
     """
 
 

@@ -89,8 +89,8 @@ class FileStore:
             raise FileUnusable(file=self.location, detail=detail)
         if not _MAGIC.startswith(start):
             detail = (
-                "it is not a snapshot file, which `quiesce snapshots save` writes. "
-                "If it is an export, use `quiesce import`"
+                "it is not a snapshot file: see `quiesce snapshots save --help`. "
+                "If it is an export, see `quiesce import --help`"
             )
             raise FileUnusable(file=self.location, detail=detail)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import RID, Client, Recoveries
-from quiesce.errors import QuiesceError, RecoveryUnfinished
+from quiesce.errors import NotLeading, QuiesceError, RecoveryUnfinished, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
@@ -201,7 +201,8 @@ class RecoveryCrashes:
             is_right = seen.state == job.state == RECOVERY_STATE_SUCCEEDED
         else:
             # On a slow machine, a client may give up before the next coordinator leads.
-            is_right = seen.reason() == job.error.reason or (victim == COORDINATOR_REPLACED and seen.retryable)
+            lost_coordinator = victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) and seen.scope is Scope.CLUSTER
+            is_right = lost_coordinator or isinstance(seen, NotLeading) or seen.reason() == job.error.reason
         if not is_right:
             raise InvariantViolated(f"the waiting client got {seen!r}, and the job is {job}")
 

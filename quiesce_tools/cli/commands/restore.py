@@ -177,7 +177,7 @@ def restore_snapshot(
         if data is None:
             raise click.UsageError(
                 "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
-                f"an empty cluster, and run: quiesce recover {shlex.quote(snapshot_id)} --database NAME"
+                "an empty cluster, and recover each database into it: see `quiesce recover --help`."
             )
         _restore_into_directories(output, point.repository, point.manifest, data, count, host, first_port, options)
     elif data is not None and repository is not None:
