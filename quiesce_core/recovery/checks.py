@@ -14,9 +14,10 @@ from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS
 from quiesce.records import RID, Record, RecordKind
 from quiesce.unicode import to_lower_case
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_VIOLATION
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_VIOLATION
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PlannedChange, PlanNote
+from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
 from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
@@ -55,6 +56,25 @@ class DraftChecker:
             self._attempt.report_progress("check")
             if index_name in self._live.schema.indexes:
                 await self._check_keys_are_free(index_name, claims)
+
+    def check_vertices_without_edges(self, graph: GraphSchema) -> None:
+        """Check the first state of each vertex in a recovery with several writes. Its old edges come later."""
+        for changes in self._sheet.read_changes():
+            self._attempt.report_progress("check")
+            for action, before, after in changes:
+                plan = self._schema.get_cluster_plan(after.rid.cluster)
+                if action == RECORD_ACTION_RELINK or plan is None or plan.read_fields is None:
+                    continue
+                if graph.is_vertex(after) and any(graph.is_bag(rule.name, []) for rule in plan.constraints):
+                    vertex = MutableVertex(after, graph)
+                    vertex.replace_bags(None if before is None else MutableVertex(before, graph))
+                    try:
+                        check_constraints(
+                            plan.constraints, plan.read_fields(vertex.encode(None))[1], plan.field_positions
+                        )
+                    except ConstraintViolated as error:
+                        detail = "property `{property}` needs its edges in the same write, and the part needs several"
+                        self._add_violation(after.rid, detail.format_map(error.fields))
 
     def order_key_handovers(self) -> None:
         """Order several writes so that a unique key is free when a record gets it.

@@ -17,6 +17,7 @@ from itertools import chain
 
 from quiesce.client import AsyncClient
 from quiesce.errors import (
+    LevelTooLow,
     PartOfOtherDatabase,
     RecordsConflict,
     RecordsViolateSchema,
@@ -56,6 +57,7 @@ from quiesce_core.recovery.writer import LiveDatabase, PartWriter
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.database_schema import MAX_INDEX_KEY_BYTES, DatabaseSchema
 from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
 _UNKNOWN_VERSIONS_JUMP = 1_000_000
@@ -71,6 +73,7 @@ async def recover_part(
     """Recover the selection of a request. A dry run reports each change, and raises the same errors.
 
     Raises:
+        LevelTooLow: the cluster cannot put records back yet.
         PartOfOtherDatabase: the old record ids could name other records in the live database.
         NotInSnapshot: the snapshot lacks a selected class or record.
         RecordsConflict, RecordsViolateSchema, InvalidSchemaChange: the checks before the first change have failed.
@@ -81,7 +84,10 @@ async def recover_part(
     manifest, name = point.manifest, get_target(request)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = DatabaseSchema(build_visible_definition(source))
-    lineage = Lineage.from_member_list(await client.admin.members())
+    members = await client.admin.members()
+    if members.level.level < FULL_STATE_LEVEL:
+        raise LevelTooLow(level=members.level.level, needed=FULL_STATE_LEVEL)
+    lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_history_problem(manifest, lineage))
     try:
         live = LiveDatabase(client, DatabaseSchema(await client.database(name)))
@@ -151,6 +157,7 @@ class _PartRecovery:
         await checker.check_changes()
         self._is_atomic = checker.key_bytes <= MAX_INDEX_KEY_BYTES and await self._writer.fits_one_write()
         if not self._is_atomic:
+            checker.check_vertices_without_edges(self._rules.graph)
             checker.order_key_handovers()
         for changes in sheet.read_changes():
             self._attempt.report_progress("check")

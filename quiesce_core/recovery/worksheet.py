@@ -7,6 +7,7 @@ crash.
 from __future__ import annotations
 
 import contextlib
+import shutil
 import sqlite3
 import struct
 import tempfile
@@ -14,9 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, TypeVar
 
-from quiesce.errors import DiskFailed, DiskOutOfSpace
+from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind
+from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import RecordAction
 from quiesce_core.recovery.planning import PartTask, PlannedChange, PlanNote, WantedLink, WantedRecord, WritePlan
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
@@ -25,6 +27,7 @@ Item = TypeVar("Item")
 # The bytes of ids sort like the ids.
 _ID = struct.Struct(">HQ")
 _IDS_PER_QUERY = 500
+_PAGE_BYTES = 4_096
 _TABLES = """
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
@@ -35,7 +38,8 @@ CREATE TABLE wanted (id BLOB PRIMARY KEY, version, kind, body, selected, depth, 
 CREATE INDEX wanted_by_depth ON wanted (is_edge, depth, id);
 CREATE TABLE links (vertex, bag, target, times, needed DEFAULT 0, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
 -- The wanted records that need a write. Those with the same `turn` above 0 need the same write.
-CREATE TABLE needed (id BLOB PRIMARY KEY, turn DEFAULT 0) WITHOUT ROWID;
+CREATE TABLE needed (id BLOB PRIMARY KEY, is_edge, turn) WITHOUT ROWID;
+CREATE INDEX needed_in_order ON needed (is_edge, turn, id);
 CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
 CREATE TABLE notes (id, action, detail, PRIMARY KEY (action, id)) WITHOUT ROWID;
 -- The keys of unique indexes that changed records get or lose.
@@ -45,18 +49,23 @@ CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_
 
 @contextlib.contextmanager
 def open_worksheet() -> Iterator[Worksheet]:
-    """Provide an empty worksheet.
+    """Provide an empty worksheet. It takes at most half of the free space, because a node may use the same disk.
 
     Raises:
-        DiskFailed: its file cannot be written.
+        RecoveryTooLarge: it needs more.
+        RecoveryInterrupted: its file cannot be written.
     """
+    max_bytes = shutil.disk_usage(tempfile.gettempdir()).free // 2
     try:
         with contextlib.closing(sqlite3.connect("")) as connection:
-            connection.executescript(_TABLES)
+            connection.executescript(f"PRAGMA page_size = {_PAGE_BYTES}; {_TABLES}")
+            connection.execute(f"PRAGMA max_page_count = {max(1, max_bytes // _PAGE_BYTES)}")
             yield Worksheet(connection)
     except sqlite3.OperationalError as error:
-        error_class = DiskOutOfSpace if error.sqlite_errorcode == sqlite3.SQLITE_FULL else DiskFailed
-        raise error_class(operation="planning the recovery", path=tempfile.gettempdir(), detail=error) from error
+        if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+            limit = f"{format_size(max_bytes)} of disk space, half of what is free in the `transfer_directory`"
+            raise RecoveryTooLarge(limit=limit) from error
+        raise RecoveryInterrupted(detail=f"its temporary file cannot be written: {error}") from error
 
 
 class Worksheet:
@@ -132,7 +141,7 @@ class Worksheet:
     def mark_needed(self, tasks: Sequence[PartTask]) -> None:
         """Note that some tasks need a write. This is allowed during `read_tasks`."""
         ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, WantedRecord))
-        self._execute_many("INSERT INTO needed (id) VALUES (?)", ids)
+        self._execute_many("INSERT INTO needed SELECT id, is_edge, 0 FROM wanted WHERE id = ?", ids)
         links = (_pack_link(task) for task in tasks if isinstance(task, WantedLink))
         self._execute_many("UPDATE links SET needed = 1 WHERE (vertex, bag, target) = (?, ?, ?)", links)
 
@@ -149,7 +158,10 @@ class Worksheet:
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
         """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
-        rows = self._execute("SELECT wanted.*, turn FROM needed JOIN wanted USING (id) ORDER BY is_edge, turn, id")
+        # CROSS JOIN makes SQLite follow the index, so that it sorts no bodies.
+        rows = self._execute(
+            "SELECT wanted.*, turn FROM needed CROSS JOIN wanted USING (id) ORDER BY needed.is_edge, turn, needed.id"
+        )
         groups: Iterator[list[PartTask]] = (
             list(map(_unpack_wanted, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
         )

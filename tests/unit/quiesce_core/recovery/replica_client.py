@@ -51,7 +51,7 @@ class Site:
         self.replica = new_replica(directory / "node")
         self.replica.apply_ok(test_checksums.step(), entries.new_database())
         self.repository = open_repository(directory / "repository", create=True)
-        self.members = MemberList(cluster_id="c1")
+        self.members = MemberList(cluster_id="c1", level=self.replica.state.level)
         # Called before each write of a recovery, and after it.
         self.before_write: Callable[[], None] = lambda: None
         self.after_write: Callable[[], None] = lambda: None

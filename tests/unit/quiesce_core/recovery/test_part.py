@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -14,11 +16,13 @@ from quiesce.errors import (
     FailedAfterChange,
     InvalidRequest,
     InvalidSchemaChange,
+    LevelTooLow,
     NotInSnapshot,
     PartOfOtherDatabase,
     RecordsConflict,
     RecordsViolateSchema,
     RecoveryContended,
+    RecoveryTooLarge,
     StaleVersion,
 )
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
@@ -76,6 +80,15 @@ def test_a_vertex_comes_back_with_its_edges_and_newer_edges_stay(site: Site) -> 
     with pytest.raises(StaleVersion):
         site.write([update(ADA, old.body, expected_version=seen_version)])
     assert site.recover(point, "Person", on_conflict="skip") == PartReport(selected=3, skipped=1, atomic=True)
+
+
+def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
+    point = site.back_up()
+    newer = site.sql(
+        f"UPDATE {ADA} SET age = 0", f"DELETE EDGE {ADA_KNOWS_BOB}", f"CREATE EDGE Knows FROM {ADA} TO {CY}"
+    )
+    site.recover(point, ADA, on_conflict="overwrite")
+    assert (site.read(ADA)["age"], site.read(ADA)["out_Knows"]) == (30, [ADA_KNOWS_BOB, newer])
 
 
 def test_an_end_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
@@ -235,6 +248,31 @@ def test_records_that_exchange_keys_share_a_write(
         with pytest.raises(RecordsViolateSchema, match="one of 5 records that exchange unique keys"):
             site.recover(point, "Person", on_conflict="overwrite")
         assert not site.write_count
+
+
+def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    point = site.back_up()
+    site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
+    assert site.recover(point, "Person", dry_run=True).atomic
+    limit_writes(monkeypatch, 3)
+    with pytest.raises(RecordsViolateSchema, match="`out_Knows` needs its edges in the same write"):
+        site.recover(point, "Person")
+    assert not site.write_count
+
+
+def test_a_low_level_or_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.write([create({"name": "Dan", "text": "x" * 100_000}, class_name="Person")])
+    point = site.back_up()
+    site.sql("DROP CLASS Person UNSAFE")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
+    with pytest.raises(RecoveryTooLarge, match="disk space"):
+        site.recover(point, "Person")
+    site.members.level.level = 2
+    with pytest.raises(LevelTooLow):
+        site.recover(point, "Person")
+    assert site.catalog.find_class("Person") is None
 
 
 def test_components_come_after_all_that_they_lead_to() -> None:
