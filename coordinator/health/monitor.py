@@ -136,7 +136,8 @@ class HealthMonitor(ConditionsServicer):
             refresh_ended.set()
             await asyncio.sleep(_MIN_PAUSE_S)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake_event.wait(), REFRESH_INTERVAL_S - _MIN_PAUSE_S)
+                async with asyncio.timeout(REFRESH_INTERVAL_S - _MIN_PAUSE_S):
+                    await self._wake_event.wait()
 
     async def refresh(self) -> None:
         """Read the whole state now, and wait for the result. Callers share a refresh."""
@@ -147,7 +148,8 @@ class HealthMonitor(ConditionsServicer):
     async def GetHealth(self, request: health_pb2.GetHealthRequest, context: Context) -> health_pb2.HealthReport:  # noqa: ARG002, N802
         """Return the conditions."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.refresh() if request.refresh else self.refreshed.wait(), _ANSWER_TIMEOUT_S)
+            async with asyncio.timeout(_ANSWER_TIMEOUT_S):
+                await (self.refresh() if request.refresh else self.refreshed.wait())
         report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
         # Without its last condition, the cluster would look healthy.
         while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):

@@ -127,7 +127,8 @@ class Webhook:
         if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
             body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
             with contextlib.suppress(OSError):
-                await asyncio.wait_for(self._receiver.send(msgspec.json.encode(body)), _STOP_TIMEOUT_S)
+                async with asyncio.timeout(_STOP_TIMEOUT_S):
+                    await self._receiver.send(msgspec.json.encode(body))
 
     async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
         """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""

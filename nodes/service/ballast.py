@@ -121,7 +121,8 @@ async def wait_for_free_space(
             logged_at_s = loop.time()
             _log.warning("waiting for free space on the disk", path=str(path), free=free_bytes, needed=needed_bytes)
         try:
-            await asyncio.wait_for(stop.wait(), _MEASURE_INTERVAL_S)
+            async with asyncio.timeout(_MEASURE_INTERVAL_S):
+                await stop.wait()
         except TimeoutError:
             continue
         return False

@@ -215,9 +215,8 @@ class ServingControl:
                 notified_lease = self.own_lease
                 await self._on_lease(notified_lease)
             try:
-                await asyncio.wait_for(
-                    self._wake.wait(), _POLL_INTERVAL_S if reported_serving else _CLOSED_POLL_INTERVAL_S
-                )
+                async with asyncio.timeout(_POLL_INTERVAL_S if reported_serving else _CLOSED_POLL_INTERVAL_S):
+                    await self._wake.wait()
             except TimeoutError:
                 continue
             self._wake.clear()

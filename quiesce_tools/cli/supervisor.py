@@ -81,7 +81,8 @@ class Supervisor:
                 f"{ending}; it restarts in {format_duration(backoff_s)}. Last line of its log: {last_line}"
             )
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop_requested.wait(), backoff_s)
+                async with asyncio.timeout(backoff_s):
+                    await self._stop_requested.wait()
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
     async def _stop_on_request(self, child_tasks: Mapping[str, asyncio.Task[None]]) -> None:
