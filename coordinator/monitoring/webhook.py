@@ -84,7 +84,8 @@ class Webhook:
             except asyncio.CancelledError:
                 # No coordinator would report the end of an alert that was sent, but not stored.
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(report, _STOP_TIMEOUT_S)
+                    async with asyncio.timeout(_STOP_TIMEOUT_S):
+                        await report
                 raise
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
