@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
+from quiesce.errors import UserExists
 from quiesce.text import format_size
 from tests.paths import program
 from tests.scenarios.cli import quiesce
@@ -60,8 +61,7 @@ def site(tmp_path: Path) -> Iterator[Production]:
                 ("people", "CREATE EDGE Knows FROM (SELECT FROM V WHERE name = 'Ada') TO (SELECT FROM V SKIP 1)"),
             ):
                 client.command(database, statement)
-        arguments = ("users", "create", "ada", "--role", "admin", "--password-file", "-")
-        assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120).code
+        create_user(site, "ada", "--role", "admin")
         site.run("policies", "create", _SECOND_POLICY, "--every", "7d", "--repository", "offsite")
         # As the page says.
         site.environment["QUIESCE_KEY_FILE"] = str(site.kit)
@@ -94,6 +94,17 @@ def page(site: Production) -> Iterator[Page]:
             assert script_errors == []
     finally:
         web.kill()
+
+
+def create_user(site: Production, name: str, *options: str) -> None:
+    """On a busy machine, the hash of the password may take so long that the answer is lost."""
+
+    def try_create() -> bool:
+        arguments = ("users", "create", name, *options, "--password-file", "-")
+        answer = quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120)
+        return answer.code == 0 or answer.failure is UserExists
+
+    until(try_create, 180, "the user exists", every_s=3)
 
 
 def take_screenshot(page: Page, site: Production, name: str) -> None:
@@ -177,8 +188,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
         ):
             client.command("people", statement)
         client.drop_database("orders")
-    arguments = ("users", "create", "bob", "--role", "reader", "--database", "people", "--password-file", "-")
-    assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment, timeout_s=120).code
+    create_user(site, "bob", "--role", "reader", "--database", "people")
     changes, databases = page.get_by_role("region", name="Changes"), page.get_by_label("Database")
     verdict = changes.locator(".verdict")
 
