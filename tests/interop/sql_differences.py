@@ -58,7 +58,7 @@ BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, `.out()`
 EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank text compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a text with more or fewer zeros"
-ITEM_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)` and `links[condition]`"
+LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
 EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
 NULL_IN_METHODS = "`replace` of null or with null"
@@ -75,7 +75,7 @@ ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
-    DECIMAL_TEXTS, ITEM_COLLATION,
+    DECIMAL_TEXTS, LOST_COLLATION,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
@@ -98,6 +98,10 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
         if isinstance(node, Select) and node.order_by and node.projections == (Projection(Field("@this")),)
     }
     has_star = any(node == Projection(Star()) for node in _walk(statement))
+    reads_copies = any(
+        isinstance(node, Select) and node is not statement and Projection(Star()) in node.projections
+        for node in _walk(statement)
+    )
     item_operands = [operand for condition in _list_item_conditions(statement) for operand in _walk(condition)]
     for operator, operands in _list_operations(statement):
         if operator == "INSTANCEOF" and has_star:
@@ -112,8 +116,9 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
             differences.update(_inspect_values(operator, values))
         if operator in (*_SINGLE, *_MEMBERSHIP) and (_may_be_loaded(operands[1]) or operands[1] in item_operands):
             differences.update(_inspect_loaded_right_operand(operator, rows))
-        if operator in _SINGLE and Field("ci") in operands and all(operand in item_operands for operand in operands):
-            differences.update(ITEM_COLLATION for value in flatten_value(rows) if _has_upper_case(value))
+        may_lose_collation = reads_copies or all(operand in item_operands for operand in operands)
+        if operator in _SINGLE and Field("ci") in operands and may_lose_collation:
+            differences.update(LOST_COLLATION for value in flatten_value(rows) if _has_upper_case(value))
         if operands and _may_be_loaded(operands[0]):
             differences.update(_inspect_loaded_first_operand(operator, operands, rows))
         if operator == "CONTAINS" and follows_edges(operands[0]) and any(is_collection(right) for _, right in rows):
