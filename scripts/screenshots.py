@@ -39,9 +39,10 @@ def with_month(route: Route) -> None:
 
 
 def take(page: Page, name: str, place: str, ready: str, height: int) -> None:
-    page.set_viewport_size({"width": 1100, "height": height})
+    page.set_viewport_size({"width": 1280, "height": height})
     page.evaluate("place => { location.hash = place }", f"#/{place}")
     page.locator(ready).first.wait_for()
+    page.locator(".headline .first").filter(has_not_text="Asking the cluster").wait_for()
     page.wait_for_timeout(1_000)
     page.screenshot(path=IMAGES / f"status-{name}.png")
 
@@ -59,8 +60,8 @@ def main(address: str, user: str, password: str, database: str, statement: str) 
         take(page, "restore", "restore", ".days", 400)
         take(page, "nodes", "nodes", "tbody tr", 440)
         take(page, "cost", "cost", "canvas", 600)
-        take(page, "snapshots", "snapshots", "tbody tr", 400)
-        take(page, "data", f"data/{quote(database)}", "tbody tr", 400)
+        take(page, "snapshots", "snapshots", "tbody tr", 440)
+        take(page, "data", f"data/{quote(database)}", "tbody tr", 440)
         take(page, "query", f"query/{quote(database)}/graph/{quote(statement)}", ".viewport canvas", 700)
         browser.close()
 
