@@ -93,11 +93,14 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], grap
 
     def iterate_ids(task: PartTask) -> Iterator[RID]:
         if isinstance(task, WantedLink):
-            yield from (task.vertex, task.target)
-            return
-        yield task.record.rid
-        yield from graph.find_ends(task.record).values()
-        if (current := live.get(task.record.rid)) is not None:
+            rid = task.target
+            yield task.vertex
+        else:
+            rid = task.record.rid
+            yield from graph.find_ends(task.record).values()
+        yield rid
+        # A task attaches an edge to both ends, so its effect must not depend on what other tasks read.
+        if (current := live.get(rid)) is not None:
             yield from graph.find_ends(current).values()
 
     return {rid for task in tasks for rid in iterate_ids(task) if is_record_id(rid)}

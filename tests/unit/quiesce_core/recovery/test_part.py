@@ -182,6 +182,16 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
     assert (site.read(BOB)["out_Knows"], site.find_problems()) == ([newer_edge], set())
 
 
+def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    point, old = site.back_up(), read_documents(site)
+    site.sql("DROP CLASS Person UNSAFE")
+    limit_writes(monkeypatch, 4)
+    assert not site.recover(point, "Person").atomic
+    assert read_documents(site) == old
+
+
 def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()
