@@ -201,7 +201,9 @@ def _inspect_syntax(operator: str, operands: tuple[Any, ...]) -> Iterator[str]:
         isinstance(operand, Subquery) for operand in operands
     ):
         yield SUBQUERIES
-    if follows_edges(operands[0]) and operator in ("=", "<>", "CONTAINSALL", "CONTAINSANY", "keys", "values"):
+    if follows_edges(operands[0]) and operator in ("CONTAINSALL", "CONTAINSANY", "keys", "values"):
+        yield BAGS
+    if operator in ("=", "<>") and any(map(follows_edges, operands)):
         yield BAGS
     if operator in ("IN", "NOT IN") and follows_edges(operands[0]):
         yield GRAPH_OPERANDS
