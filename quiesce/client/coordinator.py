@@ -777,10 +777,12 @@ class FileUpload(Generic[Request]):
         yield self._header
         sent_bytes, request_type = 0, cast("Callable[..., Request]", type(self._header))
         while True:
-            while sent_bytes + _CHUNK_BYTES > self._limit_bytes:
+            # The coordinator confirms only a full window, so the client must not wait earlier.
+            while sent_bytes >= self._limit_bytes:
                 self._advanced.clear()
                 await self._advanced.wait()
-            if not (data := await asyncio.to_thread(self._file.read, _CHUNK_BYTES)):
+            size = min(_CHUNK_BYTES, self._limit_bytes - sent_bytes)
+            if not (data := await asyncio.to_thread(self._file.read, size)):
                 return
             sent_bytes += len(data)
             yield request_type(data=data)

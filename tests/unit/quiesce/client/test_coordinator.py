@@ -1,13 +1,16 @@
-"""Errors of the clients for a coordinator."""
+"""Errors and uploads of the clients for a coordinator."""
 
 from __future__ import annotations
 
 import asyncio
+import io
 
 import pytest
 
-from quiesce.client.coordinator import AsyncBackups
+from quiesce.client.coordinator import AsyncBackups, FileUpload
 from quiesce.errors import DeadlineExceeded, Unavailable
+from quiesce.limits import WINDOW_BYTES
+from quiesce.v1.transfer_pb2 import ImportHeader, ImportRequest
 
 
 async def test_list_timeout_is_not_an_unknown_outcome() -> None:
@@ -25,3 +28,15 @@ async def test_list_timeout_is_not_an_unknown_outcome() -> None:
             with pytest.raises(DeadlineExceeded):
                 await backups.get("job")
     assert not isinstance(caught.value, DeadlineExceeded)
+
+
+@pytest.mark.parametrize("size", [0, 1, WINDOW_BYTES - 1, WINDOW_BYTES, WINDOW_BYTES + 1, 2 * WINDOW_BYTES - 1])
+async def test_upload_ends_if_only_full_windows_are_confirmed(size: int) -> None:
+    upload = FileUpload(io.BytesIO(bytes(size)), ImportRequest(header=ImportHeader()))
+    received_bytes = 0
+    async with asyncio.timeout(60):
+        async for request in upload:
+            received_bytes += len(request.data)
+            if received_bytes % WINDOW_BYTES == 0:
+                upload.acknowledge_bytes(received_bytes)
+    assert received_bytes == size
