@@ -54,9 +54,9 @@ SINGLE_VALUES = "a single value after IN or CONTAINSANY"
 DOCUMENTS = "`=`, DISTINCT, `['name']` and `[condition]` of an embedded document; `['name']` of a link"
 ORDER_OF_SETS = "order of the items of a set or a map, and of edges"
 TEXT_OF_OBJECTS = "text of a set, a map, a document, a link or bytes"
-BYTES = "BINARY with `=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, `.out()` and aggregates"
+BYTES = "BINARY with `=`, `<=`, IN, CONTAINS, `\\|\\|`, `['name']`, `expand`, `.out()` and aggregates"
 EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
-BLANK_LINKS = "a blank text compared with a link"
+BLANK_LINKS = "a blank text or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a text with more or fewer zeros"
 LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
 EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
@@ -370,6 +370,8 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
     if left_type in _TIMES and isinstance(right, str) and OTHER_TIME_TEXT.fullmatch(right):
         yield TIME_TEXTS
     yield from _inspect_text_pair(operator, left, right)
+    if operator in _ORDERING:
+        yield from _inspect_ordered_pair(left, right)
     # Behind a link, OrientDB compares the first field of a document.
     has_field = any(
         isinstance(side, Document) and other in side.values() for side, other in permutations((left, right))
@@ -390,6 +392,13 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         column is not right and (get_type(column) is not left_type or is_multi_value(left))
     ):
         yield SUBQUERIES
+
+
+def _inspect_ordered_pair(left: Any, right: Any) -> Iterator[str]:
+    if isinstance(left, bytes) and left == right:
+        yield BYTES
+    if isinstance(left, RID) and isinstance(right, Document):
+        yield BLANK_LINKS
 
 
 def _inspect_text_pair(operator: str, left: Any, right: Any) -> Iterator[str]:
