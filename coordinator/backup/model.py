@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -473,6 +474,11 @@ class ClientImpact:
         json_form: dict[str, Any] = msgspec.to_builtins(self)
         del json_form["timeline"]
         return json_form
+
+
+def is_policy_name(text: str) -> bool:
+    """Return whether a policy can have this name."""
+    return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", text) is not None
 
 
 def check_latency_budget(budget_ms: int) -> None:

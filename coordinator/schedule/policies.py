@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -11,7 +10,7 @@ from enum import StrEnum
 from functools import partial
 from zoneinfo import ZoneInfo
 
-from coordinator.backup.model import check_latency_budget
+from coordinator.backup.model import check_latency_budget, is_policy_name
 from coordinator.backup.replicas import DrainMode
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.schedule.timetable import (
@@ -36,16 +35,10 @@ _PERIOD_MS = {
 }  # fmt: skip
 # Over this many runs, the mean interval of a schedule is computed.
 _SAMPLED_RUNS = 12
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 _MAX_RETRIES = 20
 _MAX_REPOSITORIES = 8
 # For a policy whose drills only run on request. No drill is ever due, and the first failure raises an alarm.
 _ON_REQUEST = Schedule(name="", timing=FixedInterval(DAY_MS), retry=RunRetry(attempts=0))
-
-
-def is_policy_name(text: str) -> bool:
-    """Return whether a policy can have this name."""
-    return _NAME.fullmatch(text) is not None
 
 
 class RunKind(StrEnum):
