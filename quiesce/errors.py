@@ -418,7 +418,7 @@ class IndexNotMaintained(NotApplied, status=Status.FAILED_PRECONDITION):
 
 class NotInSnapshot(NotApplied, status=Status.NOT_FOUND):
     """Database `{database}` has no {item} in the snapshot. Nothing was changed. Choose another snapshot, or look into
-    this one with `quiesce console --snapshot`.
+    this one: the console has the option `--snapshot`.
     """
 
 

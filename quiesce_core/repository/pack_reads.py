@@ -221,5 +221,5 @@ class _RequestPool:
             read, future = request
             try:
                 future.set_result(self._fetch(read))
-            except Exception as error:  # noqa: BLE001 - the consumer raises it
+            except BaseException as error:  # noqa: BLE001 - the consumer raises it
                 future.set_exception(error)

@@ -1729,7 +1729,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="an alert that is sent while its coordinator stops never ends",
         kill="pytest tests/unit/coordinator/monitoring/test_webhook.py -k during_a_stop",
         where="coordinator.monitoring.webhook:Webhook.run",
-        changes={"await asyncio.wait_for(report, _STOP_TIMEOUT_S)": "report.cancel()"},
+        changes={"await report": "report.cancel()"},
     ),
     Mutant(
         "a-follower-wastes-its-ballast",

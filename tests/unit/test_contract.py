@@ -22,7 +22,15 @@ from coordinator.snapshots.service import MAX_LISTED_OTHERS
 from coordinator.transfer.service import _CHUNK_BYTES
 from quiesce.errors import MaxResponseBytesExceeded
 from quiesce.indexing import MAX_KEY_BYTES
-from quiesce.limits import BATCH_OPERATIONS, REQUEST_BYTES, REQUEST_TEXT, RESPONSE_BYTES, TOKENS, USER_DATABASES
+from quiesce.limits import (
+    ASSERTIONS,
+    BATCH_OPERATIONS,
+    REQUEST_BYTES,
+    REQUEST_TEXT,
+    RESPONSE_BYTES,
+    TOKENS,
+    USER_DATABASES,
+)
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.database_pb2 import GetDatabaseRequest
 from quiesce_core.repository.recovery_kit import MAX_RECEIPTS
@@ -84,6 +92,7 @@ LIMITS = {
     "PolicySpec.databases": 50,
     "Policy.warnings": 8,
     "PolicySpec.copy_to": 8,
+    "PolicySpec.assertions": ASSERTIONS,
     "Record.body": 0,  # Answers to writes have no bodies.
     "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
