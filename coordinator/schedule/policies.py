@@ -172,6 +172,8 @@ class BackupPolicySpec(ScheduleSpec):
     # Its zone is always UTC. `rules` sets the zone of the policy.
     retention: RetentionSettings = field(default_factory=RetentionSettings)
     assertions: tuple[DrillAssertion, ...] = ()
+    # The length of the recovery window that retention keeps. 0: no continuous backup.
+    continuous_ms: int = 0
 
     def __post_init__(self) -> None:
         if not is_policy_name(self.name):
@@ -186,6 +188,11 @@ class BackupPolicySpec(ScheduleSpec):
                 raise InvalidRequest(
                     detail=f"the policy has an assertion on `{assertion.database}`, but does not back it up"
                 )
+        if self.continuous_ms and self.databases:
+            raise InvalidRequest(
+                detail="continuous backup archives the changes of all databases, so its policy cannot select some. "
+                "Use another policy for those"
+            )
         check_latency_budget(self.latency_budget_ms)
         ScheduleSpec.__post_init__(self)
 

@@ -95,6 +95,7 @@ def spec_from_message(message: policy_pb2.PolicySpec) -> BackupPolicySpec:
         else None,
         retention=rules_from_message(message.retention),
         assertions=assertions_from_messages(message.assertions),
+        continuous_ms=message.continuous_ms,
         **schedule,
     )
 
@@ -170,6 +171,7 @@ def _spec_to_message(spec: BackupPolicySpec) -> policy_pb2.PolicySpec:
         assertions=[
             drill_pb2.Assertion(database=assertion.database, query=assertion.query) for assertion in spec.assertions
         ],
+        continuous_ms=spec.continuous_ms,
     )
 
 

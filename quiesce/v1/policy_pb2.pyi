@@ -142,6 +142,7 @@ class PolicySpec(_message.Message):
     DRAIN_FIELD_NUMBER: _builtins.int
     COPY_TO_FIELD_NUMBER: _builtins.int
     ASSERTIONS_FIELD_NUMBER: _builtins.int
+    CONTINUOUS_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
@@ -150,6 +151,10 @@ class PolicySpec(_message.Message):
     lease_ms: _builtins.int
     latency_budget_ms: _builtins.int
     drain: _backup_pb2.Drain.ValueType
+    continuous_ms: _builtins.int
+    """Continuous backup: all changes go to the repository within seconds, and each time of this period stays restorable.
+    0: off. Only one policy of a cluster can have it, and that policy backs up all databases.
+    """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
     @_builtins.property
@@ -189,10 +194,11 @@ class PolicySpec(_message.Message):
         drain: _backup_pb2.Drain.ValueType = ...,
         copy_to: _abc.Iterable[_builtins.str] | None = ...,
         assertions: _abc.Iterable[_drill_pb2.Assertion] | None = ...,
+        continuous_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drill", b"drill", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "continuous_ms", b"continuous_ms", "copy_to", b"copy_to", "databases", b"databases", "drain", b"drain", "drill", b"drill", "latency_budget_ms", b"latency_budget_ms", "lease_ms", b"lease_ms", "name", b"name", "rate_limit", b"rate_limit", "repository", b"repository", "retention", b"retention", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

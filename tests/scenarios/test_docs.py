@@ -285,7 +285,7 @@ def test_guide_commands_print_documented_output(
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("page", ["production.md", "disaster.md", "snapshots.md"])
+@pytest.mark.parametrize("page", ["production.md", "disaster.md", "snapshots.md", "continuous-backup.md"])
 def test_guide_runs_on_production_fixture(page: str, tmp_path: Path, project_root: Path) -> None:
     with open_empty_site(tmp_path) as site:
         assert ProductionReader(site, project_root).follow((project_root / "docs" / "guide" / page).read_text()) > 4

@@ -174,7 +174,7 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
             "--missed", type=click.Choice(["run-once", "skip"]), cls=AdvancedOption,
             help="If no coordinator was running: start one run for all missed ones, or none.  [default: run-once]",
         ),
-        click.option("--retries", type=COUNT, help="Maximum retries of a failed run.  [default: 3]"),
+        click.option("--retries", type=COUNT, cls=AdvancedOption, help="Maximum retries of a run.  [default: 3]"),
         click.option(
             "--retry-pause", type=DURATION, cls=AdvancedOption,
             help="Pause before the first retry. It doubles each time.  [default: 1m]",
@@ -191,6 +191,7 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
             "--copy-to", type=NAMED_REPOSITORY, multiple=True, metavar="NAME",
             help="Copy the snapshots to this one, too. Repeatable.",
         ),
+        click.option("--continuous", type=DURATION, help="Keep each second of this period restorable."),
         click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M."),
         click.option(
             "--latency-budget", type=LATENCY_BUDGET, help="Slow down if the p99 latency of client calls exceeds this."
@@ -220,6 +221,7 @@ _FIELD_PATHS = {
     "databases": "databases",
     "repository": "repository",
     "copy_to": "copy_to",
+    "continuous": "continuous_ms",
     "rate_limit": "rate_limit",
     "latency_budget": "latency_budget_ms",
     "lease": "lease_ms",
@@ -291,6 +293,7 @@ def _print_policy_warnings(output: Output, policy: Policy) -> None:
 @click.argument("name", shell_complete=complete_policies)
 @click.option("--all-databases", is_flag=True, help="Back up all databases, also future ones.")
 @click.option("--no-copies", is_flag=True, help="Copy no more snapshots to other repositories.")
+@click.option("--no-continuous", is_flag=True, help="Turn continuous backup off.")
 @click.option("--no-drill", is_flag=True, help="Schedule no more test restores.")
 @click.option("--no-assertions", is_flag=True, help="Remove all assertions.")
 @_add_policy_options
@@ -301,6 +304,7 @@ def update_policy(
     coordinator: str,
     all_databases: bool,
     no_copies: bool,
+    no_continuous: bool,
     no_drill: bool,
     no_assertions: bool,
     **option_values: Any,
@@ -315,6 +319,7 @@ def update_policy(
     for flag, path in (
         (all_databases, "databases"),
         (no_copies, "copy_to"),
+        (no_continuous, "continuous_ms"),
         (no_drill, "drill"),
         (no_assertions, "assertions"),
     ):
@@ -601,6 +606,7 @@ def policy_to_json(policy: Policy) -> dict[str, Any]:
         "missed": fields_to_json(schedule, "missed")["missed"].replace(" ", "-"),
         **fields_to_json(spec, "databases", "repository", "copy_to", "rate_limit", "lease_ms", "drain"),
         "latency_budget_ms": spec.latency_budget_ms or None,
+        "continuous_ms": spec.continuous_ms or None,
         "keep": retention_rules_to_json(spec.retention),
         **fields_to_json(policy, "paused", "running", "job_id", "next_ms", "last_success_ms", "last_verified_ms"),
         **fields_to_json(policy, "failures", "alarm", "last_error"),
