@@ -509,6 +509,18 @@ class ViewClosed(NotApplied, status=Status.ABORTED):
     """
 
 
+class ChangeLogOff(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The change log is off. A policy with continuous backup turns it on: see the option --continuous in
+    `quiesce policies create --help`.
+    """
+
+
+class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.NOT_FOUND):
+    """The changes after position {position} are no longer in the change log, which begins after {complete_after}. Scan
+    the database again, and watch from the token of the scan.
+    """
+
+
 class DefinitionTooLarge(NotApplied, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.LIMIT):
     """The definition of database `{database}` is too large: there would be {size} {unit}, and the limit is {limit}.
     Drop record clusters, classes, indexes or databases that are not needed.

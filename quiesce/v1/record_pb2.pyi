@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import database_pb2 as _database_pb2
 import builtins as _builtins
 import sys
@@ -751,6 +752,7 @@ class WriteRequest(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_THROUGH_FIELD_NUMBER: _builtins.int
     DATABASE_ID_FIELD_NUMBER: _builtins.int
+    STATEMENT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
     """0: no session. Then, after a lost answer, the request can be neither repeated nor settled safely. It may be applied
@@ -765,6 +767,10 @@ class WriteRequest(_message.Message):
     database, the record ids and versions that the client has read prove nothing. 0: any database of this name.
     Below cluster level 3, the leader checks it before the log, and misses a replacement that is not applied yet.
     """
+    statement_id: _builtins.int
+    """A random number that all writes of one statement share, also if they are repeated. The change log keeps it, so that
+    the statement can be found and undone. 0: the write is a statement of its own. Nodes before version 0.3.0 refuse it.
+    """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At least one operation, unless the request has a session."""
@@ -778,10 +784,11 @@ class WriteRequest(_message.Message):
         sequence: _builtins.int = ...,
         acknowledged_through: _builtins.int = ...,
         database_id: _builtins.int = ...,
+        statement_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_id", b"statement_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -878,6 +885,7 @@ class ScanResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
+    WATCH_TOKEN_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
@@ -885,16 +893,21 @@ class ScanResponse(_message.Message):
     def database(self) -> _database_pb2.Database:
         """Only in the first message. A definition that does not fit into the message is incomplete: see `Database`."""
 
+    @_builtins.property
+    def watch_token(self) -> _change_pb2.WatchToken:
+        """Only in the first message, if the change log is on. Changes.Watch continues exactly after the state of this scan."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         records: _abc.Iterable[Global___Record] | None = ...,
         database: _database_pb2.Database | None = ...,
+        watch_token: _change_pb2.WatchToken | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "watch_token", b"watch_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index", b"index", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index", b"index", "records", b"records", "watch_token", b"watch_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1113,6 +1126,7 @@ class OpenViewResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
+    WATCH_TOKEN_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state."""
     view: _builtins.int
@@ -1120,16 +1134,21 @@ class OpenViewResponse(_message.Message):
     def database(self) -> _database_pb2.Database:
         """The definition of the database in this state, with the number of records of each record cluster."""
 
+    @_builtins.property
+    def watch_token(self) -> _change_pb2.WatchToken:
+        """Only if the change log is on. Changes.Watch continues exactly after this state."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         view: _builtins.int = ...,
         database: _database_pb2.Database | None = ...,
+        watch_token: _change_pb2.WatchToken | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "watch_token", b"watch_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index", b"index", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "index", b"index", "view", b"view", "watch_token", b"watch_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

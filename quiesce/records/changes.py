@@ -1,0 +1,115 @@
+"""The values that name a place in the change log: positions, tokens and statement ids, with their text forms."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from typing import NamedTuple
+
+from quiesce.errors import InvalidRequest
+from quiesce.v1 import change_pb2
+
+# The number of the position after all commands of a log entry.
+END_OF_ENTRY = (1 << 32) - 1
+_MAX_INDEX = (1 << 64) - 1
+_POSITION = re.compile(r"([0-9]{1,20})(?:\.([0-9]{1,10}))?")
+_STATEMENT_ID = re.compile(r"[0-9a-fA-F]{16}")
+
+
+class ChangePosition(NamedTuple):
+    """The place of a command in the log. Positions are ordered. `ChangePosition(1234)` is the end of entry 1234."""
+
+    log_index: int
+    # The number of the command in its entry, from 0.
+    number: int = END_OF_ENTRY
+
+    @classmethod
+    def parse(cls, text: str) -> ChangePosition:
+        """Return the position for a text such as `1234.5` or `1234`.
+
+        Raises:
+            InvalidRequest: the text is no position.
+        """
+        if match := _POSITION.fullmatch(text):
+            position = cls(int(match[1]), int(match[2] or END_OF_ENTRY))
+            if position.log_index <= _MAX_INDEX and position.number <= END_OF_ENTRY:
+                return position
+        raise InvalidRequest(detail=f"`{text}` is no log position, such as 1234 or 1234.5")
+
+    @classmethod
+    def from_message(cls, message: change_pb2.ChangePosition) -> ChangePosition:
+        """Return the position in a message."""
+        return cls(message.index, message.number)
+
+    def to_message(self) -> change_pb2.ChangePosition:
+        """Return the position as a message."""
+        return change_pb2.ChangePosition(index=self.log_index, number=self.number)
+
+    def previous(self) -> ChangePosition:
+        """Return the position just before this command. The state at that position has none of its effects."""
+        if self.number == 0:
+            return ChangePosition(self.log_index - 1)
+        return ChangePosition(self.log_index, self.number - 1)
+
+    def __str__(self) -> str:
+        """Return the text that `parse` reads."""
+        return str(self.log_index) if self.number == END_OF_ENTRY else f"{self.log_index}.{self.number}"
+
+
+class WatchToken(NamedTuple):
+    """A position in the log of one cluster. A watch continues after it. Store it as `str(token)`."""
+
+    cluster_id: str
+    position: ChangePosition
+
+    @classmethod
+    def parse(cls, text: str) -> WatchToken:
+        """Return the token for the text `CLUSTER_ID:POSITION`.
+
+        Raises:
+            InvalidRequest: the text is no token.
+        """
+        cluster_id, _, position = text.rpartition(":")
+        if not cluster_id:
+            raise InvalidRequest(detail=f"`{text}` is no token of a watch, which has the form CLUSTER_ID:POSITION")
+        return cls(cluster_id, ChangePosition.parse(position))
+
+    @classmethod
+    def from_message(cls, message: change_pb2.WatchToken) -> WatchToken:
+        """Return the token in a message."""
+        return cls(message.cluster_id, ChangePosition.from_message(message.position))
+
+    def to_message(self) -> change_pb2.WatchToken:
+        """Return the token as a message."""
+        return change_pb2.WatchToken(cluster_id=self.cluster_id, position=self.position.to_message())
+
+    def __str__(self) -> str:
+        """Return the text that `parse` reads."""
+        return f"{self.cluster_id}:{self.position}"
+
+
+def generate_statement_id() -> int:
+    """Return a random id for the writes of one statement. It is never 0."""
+    return int.from_bytes(os.urandom(8), "big") or 1
+
+
+def derive_statement_id(log_index: int, number: int) -> int:
+    """Return the id of a command that came without one. It is never 0."""
+    return int.from_bytes(hashlib.blake2b(b"%d.%d" % (log_index, number), digest_size=8).digest(), "big") or 1
+
+
+def format_statement_id(statement_id: int) -> str:
+    """Return a statement id as 16 hexadecimal digits."""
+    return f"{statement_id:016x}"
+
+
+def parse_statement_id(text: str) -> int:
+    """Return the statement id for a text of `format_statement_id`.
+
+    Raises:
+        InvalidRequest: the text is no statement id.
+    """
+    if not _STATEMENT_ID.fullmatch(text):
+        raise InvalidRequest(detail=f"`{text}` is no statement id, which has 16 hexadecimal digits")
+    return int(text, 16)
