@@ -185,7 +185,7 @@ def _add_policy_options(function: Callable[..., None]) -> Any:
         ),
         click.option(
             "--repository", type=NAMED_REPOSITORY, metavar="NAME",
-            help="Repository of the coordinator (default: its default).",
+            help="Repository, if not the default one.",
         ),
         click.option(
             "--copy-to", type=NAMED_REPOSITORY, multiple=True, metavar="NAME",
