@@ -590,6 +590,22 @@ class ObjectArchived(DamagedObject, status=Status.FAILED_PRECONDITION):
     """Object {object} in repository {repository} cannot be read now: {detail}."""
 
 
+class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
+    """Another archiver has written change file {number} in repository {repository}. Continue after the last file."""
+
+
+class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The archive in repository {repository} has a gap from {start} to {end}: {cause}. Choose a time before the gap, or
+    after the first snapshot that follows it.
+    """
+
+
+class ChangesNotArchived(QuiesceError, status=Status.NOT_FOUND):
+    """The archive in repository {repository} does not contain {target}: {detail}. `quiesce status` shows the recovery
+    window.
+    """
+
+
 class RepositoryUnusable(QuiesceError, status=Status.FAILED_PRECONDITION):
     """Repository {repository} cannot be used: {detail}."""
 

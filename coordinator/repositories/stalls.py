@@ -116,6 +116,11 @@ class TrackedStore:
                 return
             yield info
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        with self._track():
+            return self._inner.list_folders(prefix)
+
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the archived objects below `prefix/`."""
         with self._track(_FULL_SCAN_S):

@@ -27,6 +27,8 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.s3_connection import API_THREADS, ARCHIVED_CODE, S3Connection, get_error_code
 from quiesce_core.repository.storage import (
+    CHANGES,
+    SUMMARIES,
     DRILLS,
     FORMAT,
     KEYS,
@@ -176,6 +178,11 @@ class BucketStore:
 
         return self._read(prefix, read_listing)
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        listing = self._read(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
+        return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
+
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the objects below `prefix/` that are in an archive class, even if they are thawed."""
         # obstore's listings lack the storage class.
@@ -248,7 +255,7 @@ class BucketStore:
             if get_error_code(error) != ARCHIVED_CODE:
                 raise
             detail = f"it is in an archive class. Thaw it with `{self._connection.format_thaw_command(name)}`"
-            if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS):
+            if name.partition("/")[0] not in (PACKS, TABLES, SNAPSHOTS, DRILLS, CHANGES, SUMMARIES):
                 # Keys and markers must not count as damaged: they would be skipped or removed.
                 detail = f"reading {name}: {detail}, and remove the lifecycle rule that archives it"
                 raise RepositoryUnusable(repository=self.location, detail=detail) from None

@@ -7,7 +7,7 @@ no nonce is ever used for two contents.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import msgspec
@@ -57,17 +57,37 @@ class EncryptedStore:
     """Encrypts and authenticates each object together with its name.
 
     The names of packs and page tables are encrypted, too, because they are digests of their content. Other names,
-    lengths and times remain visible.
+    lengths and times remain visible. `unlock` reads the keys again.
     """
 
-    def __init__(self, inner: ObjectStore, keyring: Keyring) -> None:
+    def __init__(self, inner: ObjectStore, keyring: Keyring, unlock: Callable[[], Keyring] | None = None) -> None:
         self.inner = inner
-        self.keyring = keyring
-        self._keys = {master_key.id: master_key.key for master_key in keyring.master_keys}
-        self._newest_key = keyring.master_keys[-1]
+        self._unlock = unlock
+        self._set_keyring(keyring)
         # The headers of objects from which ranges were read, by name.
         self._headers: dict[str, bytes] = {}
         self._name_cipher = AESSIV(_derive_subkey(keyring.master_keys[0].key, "names", 64))
+
+    def _set_keyring(self, keyring: Keyring) -> None:
+        self._keys = {master_key.id: master_key.key for master_key in keyring.master_keys}
+        self.keyring = keyring
+
+    def reload_rotated_keys(self) -> None:
+        """Read the keys again if the slot that gave them is gone: a rotation removes all slots.
+
+        Raises:
+            RepositoryLocked: the key of this process no longer opens the repository.
+        """
+        if self._unlock is None or not self.keyring.slot:
+            return
+        try:
+            self.inner.get_size(self.keyring.slot)
+        except FileNotFoundError:
+            keyring = self._unlock()
+            if keyring.master_keys[: len(self.keyring.master_keys)] != self.keyring.master_keys:
+                detail = "its keys were replaced by older ones. Find out who changed the objects in `keys/`"
+                raise RepositoryUnusable(repository=self.location, detail=detail) from None
+            self._set_keyring(keyring)
 
     @property
     def location(self) -> str:
@@ -151,6 +171,10 @@ class EncryptedStore:
             if (name := self._decrypt_name(info.name)) is not None:
                 yield info._replace(name=name, size=_to_plaintext_length(info.size))
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        return self.inner.list_folders(prefix)
+
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the archived objects below `prefix/`."""
         return set(filter(None, map(self._decrypt_name, self.inner.list_archived_objects(prefix))))
@@ -192,13 +216,14 @@ class EncryptedStore:
             raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _encrypt(self, name: str, data: bytes) -> bytes:
-        salt = blake3(name.encode() + b"\0", key=_derive_subkey(self._newest_key.key, "salt")).update(data).digest()
+        newest_key = self.keyring.master_keys[-1]
+        salt = blake3(name.encode() + b"\0", key=_derive_subkey(newest_key.key, "salt")).update(data).digest()
         cipher, chunk_count = (
-            self._build_cipher(name, self._newest_key.key, salt),
+            self._build_cipher(name, newest_key.key, salt),
             max(1, -(-len(data) // _CHUNK_BYTES)),
         )
         ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
-        ciphertext[:_HEADER_BYTES] = _MAGIC + self._newest_key.id + salt
+        ciphertext[:_HEADER_BYTES] = _MAGIC + newest_key.id + salt
         plaintext, target, offset = memoryview(data), memoryview(ciphertext), _HEADER_BYTES
         for chunk_index in range(chunk_count):
             chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]

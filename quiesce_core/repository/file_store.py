@@ -172,6 +172,11 @@ class FileStore:
             if not prefix or name.startswith(f"{prefix}/"):
                 yield ObjectInfo(name, size)
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        names = (info.name.removeprefix(f"{prefix}/") for info in self.list_objects(prefix))
+        return list({name.partition("/")[0] for name in names if "/" in name})
+
     def list_archived_objects(self, prefix: str) -> set[str]:  # noqa: ARG002
         """Return nothing: a file has no archive classes."""
         return set()

@@ -79,6 +79,14 @@ class DamagedPacks(msgspec.Struct, frozen=True):
     objects: list[str]
 
 
+class ArchiveStart(msgspec.Struct, frozen=True):
+    """An archive begins with this group of change files. The groups before it are deleted, or about to be."""
+
+    group: int
+    by: str
+    at_ms: int
+
+
 Marker = TypeVar("Marker", bound=msgspec.Struct)
 
 
@@ -187,6 +195,11 @@ def find_deleted_snapshots(objects: ObjectStore, snapshot_ids: Collection[str]) 
             if snapshot_id in snapshot_ids and tombstones.read(name) is not None:
                 deleted_ids.add(snapshot_id)
     return deleted_ids
+
+
+def open_archive_starts(objects: ObjectStore, folder: str) -> MarkerStore[ArchiveStart]:
+    """Return the notes about the beginning of the archive in a cluster's folder. The highest group counts."""
+    return MarkerStore(objects, ArchiveStart, f"{storage.ARCHIVE_STARTS}/{folder}")
 
 
 def open_sweeps(objects: ObjectStore) -> MarkerStore[Sweep]:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from itertools import chain, groupby
-from queue import SimpleQueue
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.repository import storage
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.request_pool import REQUEST_TIMEOUT_S, RequestPool
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import PageTable, SegmentRow
 
@@ -29,8 +29,6 @@ MAX_GAP_BYTES = 128 << 10
 # A request is longer only if it has one segment, or a whole pack.
 MAX_REQUEST_BYTES = 4 << 20
 PARALLEL_REQUESTS = 8
-# A dead mount reports no error. This is longer than the timeouts of a bucket, whose errors say more.
-_REQUEST_TIMEOUT_S = 900.0
 
 
 @dataclass(slots=True)
@@ -130,7 +128,7 @@ class PackFetcher:
         fetch_after_damage: Callable[[SegmentRow], bytes] | None,
     ) -> Generator[tuple[SegmentRow, bytes]]:
         """Yield the frames of each window, while those of the next one are fetched."""
-        pool = _RequestPool(fetch)
+        pool = RequestPool(fetch, PARALLEL_REQUESTS, "pack-reads")
         try:
             current: list[tuple[int, SegmentRow, Future[_Frames]]] = []
             for reads in chain(windows, [[]]):
@@ -153,10 +151,10 @@ class PackFetcher:
 
     def _wait_for(self, future: Future[_Frames], row: SegmentRow) -> _Frames:
         try:
-            return future.result(_REQUEST_TIMEOUT_S)
+            return future.result(REQUEST_TIMEOUT_S)
         except TimeoutError:
             name = self._repository.objects.to_stored_name(self.get_pack_name(row.pack))
-            detail = f"reading {name}: no answer within {_REQUEST_TIMEOUT_S:.0f} s. Check the mount or the server"
+            detail = f"reading {name}: no answer within {REQUEST_TIMEOUT_S:.0f} s. Check the mount or the server"
             raise RepositoryUnusable(repository=self._repository.location, detail=detail) from None
 
     def _fetch_range(self, read: PackRead) -> _Frames:
@@ -188,38 +186,3 @@ class PackFetcher:
     def get_pack_name(self, pack: int) -> str:
         """Return the name of the object of a pack, given its number in the page table."""
         return storage.format_pack_name(self._table.packs[pack].hex())
-
-
-class _RequestPool:
-    """Runs requests in their order, PARALLEL_REQUESTS at a time.
-
-    A process waits for the threads of a ThreadPoolExecutor before it ends, so a dead mount would block Ctrl-C.
-    """
-
-    def __init__(self, fetch: Callable[[PackRead], _Frames]) -> None:
-        self._fetch = fetch
-        self._queue: SimpleQueue[tuple[PackRead, Future[_Frames]] | None] = SimpleQueue()
-        self._thread_count = 0
-        self._closed = False
-
-    def submit(self, read: PackRead) -> Future[_Frames]:
-        future: Future[_Frames] = Future()
-        self._queue.put((read, future))
-        if self._thread_count < PARALLEL_REQUESTS:
-            self._thread_count += 1
-            threading.Thread(target=self._run_requests, name="pack-reads", daemon=True).start()
-        return future
-
-    def close(self) -> None:
-        """Drop the requests that have not begun. The threads end after the others."""
-        self._closed = True
-        for _ in range(self._thread_count):
-            self._queue.put(None)
-
-    def _run_requests(self) -> None:
-        while (request := self._queue.get()) is not None and not self._closed:
-            read, future = request
-            try:
-                future.set_result(self._fetch(read))
-            except BaseException as error:  # noqa: BLE001 - the consumer raises it
-                future.set_exception(error)

@@ -123,7 +123,11 @@ def open_repository(
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
     objects = wrap_store(open_store(location, has_waiting_clients))
-    key_file = key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
+
+    def read_key_file() -> KeyFile:
+        return key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
+
+    key_file = read_key_file()
     has_format_file = True
     try:
         protection = parse_format_file(objects, objects.get(storage.FORMAT))
@@ -157,7 +161,8 @@ def open_repository(
         keyring = unlock_keyring(objects, protection.id, key_file)
         if not has_format_file:
             keyring = dataclasses.replace(keyring, read_only=True)
-        return Repository(objects, protection.id, EncryptedStore(objects, keyring), locking)
+        encrypted = EncryptedStore(objects, keyring, lambda: unlock_keyring(objects, protection.id, read_key_file()))
+        return Repository(objects, protection.id, encrypted, locking)
     return Repository(objects, protection.id, locking=locking)
 
 
@@ -374,9 +379,10 @@ class Repository:
 
     def lock_manifest(self, snapshot_id: str) -> None:
         """Lock a published manifest, if the repository has locks."""
-        self._lock_object(storage.format_manifest_name(snapshot_id))
+        self.lock_object(storage.format_manifest_name(snapshot_id))
 
-    def _lock_object(self, name: str) -> None:
+    def lock_object(self, name: str) -> None:
+        """Lock an object from now on, if the repository has locks. Raises RepositoryUnusable if that fails."""
         if self.locking is not None:
             self.locking.lock([self.objects.to_stored_name(name)], compute_lock_end_ms(clock_ms(), self.locking.days))
 
@@ -428,7 +434,7 @@ class Repository:
             RepositoryFull, RepositoryUnusable: the object could not be written.
         """
         self.objects.replace(name, data)
-        self._lock_object(name)
+        self.lock_object(name)
 
     def get_verified(self, name: str, expected_digest: str, size: int) -> bytes:
         """Return a whole object whose digest is known.
@@ -477,6 +483,15 @@ class Repository:
         except FileNotFoundError:
             raise self.build_damage_error(name, "it is missing") from None
         return index
+
+    def reload_rotated_keys(self) -> None:
+        """Read the keys again if they were rotated. A process that keeps a repository open for long needs this.
+
+        Raises:
+            RepositoryLocked: the key of this process no longer opens the repository.
+        """
+        if self.encrypted:
+            self.encrypted.reload_rotated_keys()
 
     def record_key_use(self, now_ms: int) -> None:
         """Record that the key of this process has opened snapshots, if the repository is encrypted."""

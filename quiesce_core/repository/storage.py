@@ -84,6 +84,9 @@ class ObjectStore(Protocol):
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order, including damaged ones."""
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`. A folder may have no objects."""
+
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the objects below `prefix/` that the storage has archived, even if they are thawed."""
 
@@ -121,8 +124,8 @@ _PAUSE_FACTOR, _MAX_PAUSE_S = 3.0, 0.003
 _NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 # Each part of an object's name. Other files in a repository are not objects.
 _NAME_COMPONENT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*")
-# The maximum number of folders in the name of an object: packs/ab/….pack
-_MAX_FOLDER_DEPTH = 2
+# The maximum number of folders in the name of an object: changes/CLUSTER/GROUP/….changes
+_MAX_FOLDER_DEPTH = 3
 _NOFOLLOW_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
 # Errors that concern one object; after any other, the whole repository counts as unusable.
 _DAMAGE_BY_ERRNO = {
@@ -221,6 +224,17 @@ class DirectoryStore:
                 if is_object_name(name):
                     yield ObjectInfo(name, file_stat.st_size, file_stat.st_mtime_ns // 1_000_000)
 
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        with (
+            self._translate_read_errors(prefix),
+            contextlib.suppress(FileNotFoundError),
+            self._open_nofollow(self._split_name(prefix)) as descriptor,
+            os.scandir(descriptor) as entries,
+        ):
+            return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+        return []
+
     def list_archived_objects(self, prefix: str) -> set[str]:  # noqa: ARG002
         """Return nothing: a directory has no archive classes."""
         return set()
@@ -250,6 +264,11 @@ class DirectoryStore:
                     os.unlink(file_name, dir_fd=descriptor)
                 # Sync the directory even if the object was gone: the process that removed it may have died before this.
                 os.fsync(descriptor)
+            if name.startswith(f"{CHANGES}/"):
+                # The folders of groups are never used again. This fails until the last file is gone.
+                with contextlib.suppress(OSError), self._open_nofollow(folders[:-1]) as descriptor:
+                    os.rmdir(folders[-1], dir_fd=descriptor)
+                    self._synced_directories.discard((self.root / name).parent)
             hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
         except OSError as error:
             raise self._translate_os_error(error, f"removing {name}") from error
@@ -447,6 +466,10 @@ KEYS = "keys"
 SNAPSHOTS = "snapshots"
 PACKS = "packs"
 TABLES = "tables"
+# The change files of archives, the summaries of their groups, and where retention has cut them: see archive_format.py.
+CHANGES = "changes"
+SUMMARIES = "summaries"
+ARCHIVE_STARTS = "starts"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
 # Notes by which the processes that use a repository coordinate their work.

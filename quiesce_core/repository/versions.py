@@ -10,6 +10,7 @@ manifest. Snapshots share packs. So a later snapshot extends the locks of the pa
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -19,11 +20,13 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.bucket import BucketStore
 from quiesce_core.repository.s3_connection import API_THREADS, S3Connection, get_error_code
-from quiesce_core.repository.storage import MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
+from quiesce_core.repository.storage import CHANGES, MAX_LISTED_OBJECTS, ObjectInfo, is_object_name
 
 if TYPE_CHECKING:
     from obstore import GetOptions, GetResult
     from obstore.store import S3Store
+
+_MAX_CACHED_FOLDERS = 64
 
 
 class BucketVersions:
@@ -98,14 +101,22 @@ class BucketVersions:
                     raise RepositoryUnusable(repository=self._connection.location, detail=detail)
         return {name: info for name, (_, info) in newest_versions.items() if info is not None}
 
-    def _iter_version_pages(self, prefix: str) -> Iterator[dict[str, Any]]:
+    def list_folders(self, folder: str) -> list[str]:
+        """Return the names of the folders directly below a folder that have had objects at any time."""
+        pages = self._iter_version_pages(f"{self._connection.key_prefix}{folder}/", Delimiter="/")
+        return [entry["Prefix"].split("/")[-2] for page in pages for entry in page.get("CommonPrefixes", ())]
+
+    def _iter_version_pages(self, prefix: str, **options: str) -> Iterator[dict[str, Any]]:
         continuation: dict[str, str] = {}
         while True:
-            page = self._connection.call_api("list_object_versions", Prefix=prefix, **continuation)
+            page = self._connection.call_api("list_object_versions", Prefix=prefix, **options, **continuation)
             yield page
             if not page.get("IsTruncated"):
                 return
-            continuation = {"KeyMarker": page["NextKeyMarker"], "VersionIdMarker": page["NextVersionIdMarker"]}
+            continuation = {"KeyMarker": page["NextKeyMarker"]}
+            # A page that ends with a folder has no version.
+            if version := page.get("NextVersionIdMarker"):
+                continuation["VersionIdMarker"] = version
 
 
 class AsOfStore(BucketStore):
@@ -115,18 +126,21 @@ class AsOfStore(BucketStore):
         super().__init__(bucket)
         self._versions = BucketVersions(bucket)
         self._as_of = datetime.fromisoformat(bucket.as_of)
-        self._folders: dict[str, dict[str, ObjectInfo]] = {}
+        self._list_folder_cached = functools.lru_cache(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
 
     def _get_object_info(self, name: str) -> ObjectInfo:
         try:
-            return self._list_folder(name.partition("/")[0])[name]
+            return self._list_folder(name)[name]
         except KeyError:
             raise FileNotFoundError(name) from None
 
-    def _list_folder(self, folder: str) -> dict[str, ObjectInfo]:
-        if folder not in self._folders:
-            self._folders[folder] = self._versions.list_objects_as_of(folder, self._as_of)
-        return self._folders[folder]
+    def _list_folder_uncached(self, folder: str) -> dict[str, ObjectInfo]:
+        return self._versions.list_objects_as_of(folder, self._as_of)
+
+    def _list_folder(self, name: str) -> dict[str, ObjectInfo]:
+        """Return the objects in the top folder of a name. Change files are too many, so only their group is listed."""
+        parts = name.split("/")
+        return self._list_folder_cached("/".join(parts[: 3 if parts[0] == CHANGES else 1]))
 
     def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
         return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})
@@ -137,8 +151,12 @@ class AsOfStore(BucketStore):
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order."""
-        folder = self._list_folder(prefix.partition("/")[0])
+        folder = self._list_folder(prefix)
         return (info for name, info in folder.items() if name.startswith(f"{prefix}/"))
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        return self._versions.list_folders(prefix)
 
     def put_if_absent(self, name: str, data: bytes) -> bool:  # noqa: ARG002
         """Raise RepositoryUnusable."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce_core.repository import Repository, bucket, s3_connection
+from quiesce_core.repository import Repository, archive_format, bucket, s3_connection
 from quiesce_core.repository.keys import create_repository, generate_key
 from quiesce_core.repository.recovery_point import RecoveryPoint
 from tests.s3_proxy import Proxy, running_proxy
@@ -111,3 +111,9 @@ def read_snapshot_records(repository: Repository, snapshot_id: str) -> Bodies:
         for records in database.read_pages(database.list_pages())
         for record in records
     }
+
+
+@pytest.fixture
+def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group of an archive has four change files."""
+    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)

@@ -114,6 +114,9 @@ class _SteppedStore:
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         return iter(self._do(f"list {prefix}", lambda: list(self._store.list_objects(prefix))))  # type: ignore[call-overload,no-any-return]
 
+    def list_folders(self, prefix: str) -> list[str]:
+        return self._do(f"folders {prefix}", lambda: self._store.list_folders(prefix))  # type: ignore[return-value]
+
     def list_archived_objects(self, prefix: str) -> set[str]:
         return set()
 

@@ -163,7 +163,7 @@ def test_single_record_costs_one_request_and_then_none(aged: AgedSnapshot, monke
 
 
 def test_storage_without_an_answer_is_an_error(aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pack_reads, "_REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(pack_reads, "REQUEST_TIMEOUT_S", 0.05)
     (point, objects), ended = aged.open(), threading.Event()
     objects.before_request = ended.wait
     with pytest.raises(RepositoryUnusable, match="no answer"):

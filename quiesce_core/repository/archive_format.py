@@ -1,0 +1,240 @@
+"""The names and the bytes of change files and of their summaries. Format: docs/formats/archive.md.
+
+Both are a header and one LZ4 frame. The header has the digest of the frame, and a digest of its own. So a header can be
+checked without the rest, and the digest of a header stands for the whole object.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, TypeVar
+
+import lz4.frame
+import msgspec
+from google.protobuf.message import DecodeError
+
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import Change
+from quiesce_core.repository import storage
+from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame
+from quiesce_core.snapshot.manifest import Count, Time
+
+FORMAT_VERSION = 1
+# One request lists a group.
+GROUP_FILES = 1_000
+# A file is longer only if it has the changes of one command.
+FILE_BYTES = 16 << 20
+# Readers refuse longer objects, and frames with longer contents.
+MAX_FILE_BYTES = 128 << 20
+MINUTE_MS = 60_000
+_MAX_HEADER_BYTES = 16 << 20
+_MAGIC = b"QCF\x01"
+# Magic, length of the header, digest of the header.
+_PREFIX = struct.Struct(">4sI32s")
+_PLAIN_ID = re.compile(r"[A-Za-z0-9_-]+")
+_ENCODED_ID_PREFIX = "hex."
+_FILE_NAME = re.compile(r"([0-9]{12})\.changes")
+_GROUP_NAME = re.compile(r"[0-9]{9}")
+
+
+class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
+    """The positions after `after`, up to and including `until`, with their times in Unix milliseconds.
+
+    No later change has a time before `until_ms`. If `gap` is not empty, it says why the changes are not in the archive.
+    """
+
+    after: ChangePosition
+    after_ms: Time
+    until: ChangePosition
+    until_ms: Time
+    gap: str = ""
+
+
+class ObjectHeader(msgspec.Struct, frozen=True, kw_only=True):
+    """What change files and summaries have in common. `digest` is not stored: it is that of the stored header."""
+
+    format: int
+    cluster_id: str
+    # The number of the file, or of the group.
+    number: Count
+    # The digest of the change file before this file or group. Empty: there is none, or it could not be read.
+    previous: str
+    # The number of changes in each minute that has any, by Unix minute.
+    changes_by_minute: dict[Count, Count]
+    frame_digest: str
+    frame_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
+    raw_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
+    digest: str = ""
+
+
+class ChangeFileHeader(ObjectHeader, frozen=True, kw_only=True):
+    """The header of a change file. `written_ms` is on the archiver's clock, in Unix milliseconds."""
+
+    span: ArchiveSpan
+    written_ms: Time
+
+
+class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):
+    """The header of the summary of a group."""
+
+    # The spans of its files, joined if no gap is between them.
+    spans: list[ArchiveSpan]
+    # The digest of its last file.
+    last: str
+
+
+Header = TypeVar("Header", bound=ObjectHeader)
+Content = TypeVar("Content")
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeFile:
+    """A change file whose digests are checked. `data` is the whole object."""
+
+    header: ChangeFileHeader
+    data: bytes
+
+    def decode_messages(self) -> list[bytes]:
+        """Return the encoded changes. Raises MalformedObject."""
+        return decode_frame(self.header, self.data, list[bytes])
+
+
+def format_archive_folder(cluster_id: str) -> str:
+    """Return the name of a cluster's folders. Up to version 0.2.0, an id was a name, which may have any characters."""
+    return cluster_id if _PLAIN_ID.fullmatch(cluster_id) else _ENCODED_ID_PREFIX + cluster_id.encode().hex()
+
+
+def parse_archive_folder(folder: str) -> str | None:
+    """Return the cluster id in the name of a folder, None for any other name."""
+    if _PLAIN_ID.fullmatch(folder):
+        return folder
+    try:
+        cluster_id = bytes.fromhex(folder.removeprefix(_ENCODED_ID_PREFIX)).decode()
+    except ValueError:
+        return None
+    return cluster_id if format_archive_folder(cluster_id) == folder else None
+
+
+def get_group(number: int) -> int:
+    """Return the group of a change file."""
+    return number // GROUP_FILES
+
+
+def list_group_numbers(group: int) -> range:
+    """Return the numbers of the files of a full group."""
+    return range(group * GROUP_FILES, (group + 1) * GROUP_FILES)
+
+
+def format_group_name(cluster_id: str, group: int) -> str:
+    """Return the folder of a group of change files."""
+    return f"{storage.CHANGES}/{format_archive_folder(cluster_id)}/{group:09}"
+
+
+def parse_group_name(folder: str) -> int | None:
+    """Return the group in the last part of a folder's name, None for any other name."""
+    return int(folder) if _GROUP_NAME.fullmatch(folder) else None
+
+
+def format_change_file_name(cluster_id: str, number: int) -> str:
+    """Return the name of a change file."""
+    return f"{format_group_name(cluster_id, get_group(number))}/{number:012}.changes"
+
+
+def parse_change_file_name(name: str) -> tuple[str, int] | None:
+    """Return the cluster id and the number in the name of a change file, None for any other name."""
+    parts = name.split("/")
+    if len(parts) != 4 or not (match := _FILE_NAME.fullmatch(parts[3])):
+        return None
+    cluster_id, number = parse_archive_folder(parts[1]), int(match[1])
+    return (cluster_id, number) if cluster_id and name == format_change_file_name(cluster_id, number) else None
+
+
+def format_summary_name(cluster_id: str, group: int) -> str:
+    """Return the name of the summary of a group."""
+    return f"{storage.SUMMARIES}/{format_archive_folder(cluster_id)}/{group:09}.summary"
+
+
+def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
+    """Return the number of changes in each Unix minute that has any."""
+    return dict(Counter(change.time_ms // MINUTE_MS for change in changes))
+
+
+def encode_object(header_type: type[Header], content: object, **fields: object) -> tuple[Header, bytes]:
+    """Return the header and the bytes of an object. `fields` are those of the header that do not describe the frame.
+
+    Raises:
+        MalformedObject: readers would refuse the object.
+    """
+    raw = msgspec.msgpack.encode(content)
+    frame: bytes = lz4.frame.compress(raw)
+    text = msgspec.json.encode(
+        {
+            "format": FORMAT_VERSION,
+            **fields,
+            "frame_digest": compute_digest(frame).hex(),
+            "frame_bytes": len(frame),
+            "raw_bytes": len(raw),
+        }
+    )
+    data = _PREFIX.pack(_MAGIC, len(text), compute_digest(text)) + text + frame
+    return decode_object(header_type, data), data
+
+
+def measure_header(start: bytes) -> int:
+    """Return how many bytes `decode_header` needs, given the first bytes of an object. Raises MalformedObject."""
+    if len(start) < _PREFIX.size:
+        raise MalformedObject(f"it is cut short after {len(start)} bytes")
+    magic, length, _ = _PREFIX.unpack_from(start)
+    if magic != _MAGIC or length > _MAX_HEADER_BYTES:
+        raise MalformedObject("it does not begin like a file of an archive")
+    return _PREFIX.size + int(length)
+
+
+def decode_header(header_type: type[Header], start: bytes, size: int | None = None) -> Header:
+    """Return the header in the first bytes of an object. `size` is the length of the whole object, if it is known.
+
+    Raises:
+        MalformedObject: the header was changed or has an unknown format, or the object has another length.
+    """
+    end = measure_header(start)
+    text, digest = start[_PREFIX.size : end], _PREFIX.unpack_from(start)[2]
+    if compute_digest(text) != digest:
+        raise MalformedObject("its header is cut short, or does not fit its digest")
+    try:
+        header = msgspec.json.decode(text, type=header_type)
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise MalformedObject(f"its header is not valid: {error}") from error
+    if header.format != FORMAT_VERSION:
+        raise MalformedObject(f"format {header.format} is not known; this software knows {FORMAT_VERSION}")
+    if size is not None and size != end + header.frame_bytes:
+        raise MalformedObject(f"it is {size} bytes long, not {end + header.frame_bytes}")
+    return msgspec.structs.replace(header, digest=digest.hex())
+
+
+def decode_object(header_type: type[Header], data: bytes) -> Header:
+    """Return the header of a whole object. Raises MalformedObject if any byte of the object was changed."""
+    header = decode_header(header_type, data, len(data))
+    if compute_digest(data[len(data) - header.frame_bytes :]).hex() != header.frame_digest:
+        raise MalformedObject("its changes do not fit their digest")
+    return header
+
+
+def decode_frame(header: ObjectHeader, data: bytes, content_type: type[Content]) -> Content:
+    """Return the content of an object that `decode_object` has checked. Raises MalformedObject."""
+    raw, _ = decompress_frame(data[len(data) - header.frame_bytes :], header.raw_bytes)
+    try:
+        return msgspec.msgpack.decode(raw, type=content_type)
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise MalformedObject(f"its content is not valid: {error}") from error
+
+
+def decode_changes(messages: Sequence[bytes]) -> Iterator[Change]:
+    """Yield the changes in encoded messages. Raises MalformedObject."""
+    try:
+        yield from map(Change.FromString, messages)
+    except DecodeError as error:
+        raise MalformedObject(f"a change is not valid: {error}") from error

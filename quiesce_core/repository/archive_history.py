@@ -1,0 +1,264 @@
+"""Finds statements, and the changes of single records, in an archive. Summaries save most requests."""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Generator, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import NamedTuple
+
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce_core.repository import archive_format
+from quiesce_core.repository.archive import Archive, select_changes
+from quiesce_core.repository.archive_format import ArchiveSpan
+from quiesce_core.repository.archive_outline import describe_archive, read_summarized_files
+
+# Nothing marks the first write of a statement. So a search continues for this long before the earliest write that it
+# has found. A list needs less, because it only shows numbers.
+MAX_STATEMENT_PAUSE_MS = 3_600_000
+_MAX_LISTED_PAUSE_MS = 60_000
+# If more statements come between two writes of one, a list shows it in two parts.
+_MAX_OPEN_STATEMENTS = 100_000
+
+
+@dataclass(slots=True)
+class ArchivedStatement:
+    """What a statement has changed. `database` is the name after its last change. Times are Unix milliseconds.
+
+    A record counts once for each write that has changed it.
+    """
+
+    statement_id: int
+    user: str
+    database_id: int
+    database: str
+    first: ChangePosition
+    first_ms: int
+    last: ChangePosition
+    last_ms: int
+    writes: int = 0
+    created: int = 0
+    updated: int = 0
+    deleted: int = 0
+    # The number of changed records by class. The key is empty for record clusters without a class.
+    classes: Counter[str] = field(default_factory=Counter)
+    # Whether it has changed the definition, the name or the existence of the database.
+    changes_schema: bool = False
+
+    @property
+    def records(self) -> int:
+        """The number of changed records."""
+        return self.created + self.updated + self.deleted
+
+    @classmethod
+    def from_last_change(cls, change: Change) -> ArchivedStatement:
+        """Return a statement to which `add_earlier_change` adds this change, and then the others."""
+        position, time_ms = ChangePosition.from_message(change.position), change.time_ms
+        return cls(
+            change.statement_id, change.user, change.database_id, change.database, position, time_ms, position, time_ms
+        )
+
+    def add_earlier_change(self, change: Change) -> None:
+        """Count a change that is before all others."""
+        self.first, self.first_ms = ChangePosition.from_message(change.position), change.time_ms
+        self.writes += 1
+        self.changes_schema |= change.HasField("schema")
+        for cluster in change.clusters:
+            if not cluster.hidden:
+                count, created, deleted = len(cluster.positions), sum(cluster.created), list(cluster.kinds).count(0)
+                self.created += created
+                self.deleted += deleted
+                self.updated += count - created - deleted
+                self.classes[cluster.class_name] += count
+
+
+@dataclass(frozen=True, slots=True)
+class StatementFilter:
+    """Which statements to list. Empty values select all. Times are Unix milliseconds.
+
+    `database` is the name that it had at the time. A statement is between two times if one of its writes may be.
+    """
+
+    database: str = ""
+    user: str = ""
+    class_name: str = ""
+    since_ms: int = 0
+    until_ms: int | None = None
+    min_records: int = 0
+
+    def matches(self, statement: ArchivedStatement) -> bool:
+        """Return whether a statement of the right database and user is selected."""
+        return (
+            statement.records >= self.min_records
+            and statement.last_ms >= self.since_ms
+            and (self.until_ms is None or statement.first_ms <= self.until_ms)
+            and (not self.class_name or self.class_name.lower() in map(str.lower, statement.classes))
+        )
+
+
+class _ScannedFile(NamedTuple):
+    """A change file and its encoded changes. If they come from a summary, they have no bodies."""
+
+    number: int
+    span: ArchiveSpan
+    messages: list[bytes]
+    is_summarized: bool
+
+
+def _scan_files(archive: Archive, numbers: range) -> Generator[_ScannedFile]:
+    """Yield files forwards or backwards, from the summaries of their groups if these have the changes."""
+    for group, members in groupby(numbers, archive_format.get_group):
+        selected = list(members)
+        if summarized := read_summarized_files(archive, group):
+            for number in selected:
+                file = summarized[number - summarized[0].number]
+                yield _ScannedFile(number, file.span, file.messages, is_summarized=True)
+            continue
+        with closing(archive.read_files(range(selected[0], selected[-1] + numbers.step, numbers.step))) as files:
+            for change_file in files:
+                with archive.report_damage(archive.format_name(change_file.header.number)):
+                    messages = change_file.decode_messages()
+                yield _ScannedFile(change_file.header.number, change_file.header.span, messages, is_summarized=False)
+
+
+def _decode_changes(archive: Archive, number: int, messages: list[bytes]) -> Iterator[Change]:
+    with archive.report_damage(archive.format_name(number)):
+        yield from archive_format.decode_changes(messages)
+
+
+def _scan_backwards(archive: Archive, until_ms: int | None = None) -> Generator[_ScannedFile]:
+    """Yield the files from a time or from the end back to the beginning, without those in gaps."""
+    for span in reversed(describe_archive(archive).ranges):
+        if until_ms is None or span.after_ms <= until_ms:
+            until = span.until if until_ms is None or span.until_ms <= until_ms else archive.find_position(until_ms)
+            yield from _scan_files(archive, archive.find_files(span.after, until)[::-1])
+
+
+def list_statements(archive: Archive, selection: StatementFilter, limit: int) -> list[ArchivedStatement]:
+    """Return the newest `limit` statements that the filter selects, the newest first.
+
+    Hidden changes are left out. So are the changes in gaps, which `describe_archive` returns.
+
+    Raises:
+        DamagedObject: a file is damaged, and no check has found that yet.
+    """
+    # In the order of their earliest writes so far. The scan goes backwards, so the first entry has paused longest.
+    open_statements: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
+    newest: list[tuple[ChangePosition, int, ArchivedStatement]] = []
+
+    def is_wanted(last: ChangePosition, last_ms: int) -> bool:
+        return last_ms >= selection.since_ms and (len(newest) < limit or (limit > 0 and last >= newest[0][0]))
+
+    def close_statements(before_ms: float) -> None:
+        while open_statements and (
+            len(open_statements) > _MAX_OPEN_STATEMENTS
+            or next(iter(open_statements.values())).first_ms - _MAX_LISTED_PAUSE_MS > before_ms
+        ):
+            statement = open_statements.popitem(last=False)[1]
+            if selection.matches(statement):
+                entry = statement.last, statement.database_id, statement
+                (heapq.heappush if len(newest) < limit else heapq.heappushpop)(newest, entry)
+
+    start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
+    with closing(_scan_backwards(archive, start_ms)) as files:
+        for file in files:
+            for change in _decode_changes(archive, file.number, file.messages[::-1]):
+                if change.hidden or selection.database not in ("", change.database):
+                    continue
+                if selection.user not in ("", change.user):
+                    continue
+                key = change.statement_id, change.user, change.database_id
+                if key in open_statements:
+                    open_statements.move_to_end(key)
+                elif is_wanted(ChangePosition.from_message(change.position), change.time_ms):
+                    open_statements[key] = ArchivedStatement.from_last_change(change)
+                else:
+                    continue
+                open_statements[key].add_earlier_change(change)
+                close_statements(change.time_ms)
+            close_statements(file.span.after_ms)
+            if not open_statements and not is_wanted(file.span.after, file.span.after_ms):
+                break
+    close_statements(float("-inf"))
+    return [statement for _, _, statement in sorted(newest, reverse=True)]
+
+
+def find_statements(archive: Archive, statement_id: int) -> list[ArchivedStatement]:
+    """Return the statements with an id, the newest first. There are several if users or databases share the id.
+
+    The search ends MAX_STATEMENT_PAUSE_MS before the earliest write. If a statement begins or ends near a gap or an end
+    of the archive, it may have more writes.
+
+    Raises:
+        DamagedObject: a file is damaged, and no check has found that yet.
+    """
+    statements: dict[tuple[str, int], ArchivedStatement] = {}
+    # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
+    id_bytes, earliest_ms = struct.pack("<Q", statement_id), 0
+    with closing(_scan_backwards(archive)) as files:
+        for file in files:
+            if file.span.until_ms < earliest_ms - MAX_STATEMENT_PAUSE_MS:
+                break
+            messages = [message for message in reversed(file.messages) if id_bytes in message]
+            for change in _decode_changes(archive, file.number, messages):
+                if change.statement_id == statement_id and not change.hidden:
+                    key, earliest_ms = (change.user, change.database_id), change.time_ms
+                    statements.setdefault(key, ArchivedStatement.from_last_change(change)).add_earlier_change(change)
+    return list(statements.values())
+
+
+def scan_changes(
+    archive: Archive, after: ChangePosition, until: ChangePosition | None = None, database_id: int | None = None
+) -> Generator[Change]:
+    """Like `Archive.read_changes`, but faster. A change may lack its bodies, key owners and new definition."""
+    with closing(_scan_files(archive, archive.find_files(after, until))) as files:
+        for file in files:
+            archive.refuse_gap(file.span)
+            changes = _decode_changes(archive, file.number, file.messages)
+            yield from select_changes(changes, file.span, after, until, database_id)
+
+
+def read_record_changes(
+    archive: Archive,
+    database_id: int,
+    record_ids: Collection[tuple[int, int]],
+    after: ChangePosition,
+    until: ChangePosition | None = None,
+) -> Generator[Change]:
+    """Yield the changes of a database that have one of these records, or change its definition, in order.
+
+    A record id is (record cluster, position). The changes are whole, so they may have other records, too.
+
+    Raises:
+        ChangesNotArchived, ArchiveGap, DamagedObject: as in `Archive.read_changes`.
+    """
+    positions: dict[int, set[int]] = {}
+    for cluster_id, position in record_ids:
+        positions.setdefault(cluster_id, set()).add(position)
+
+    def has_record(cluster: ClusterChange) -> bool:
+        return cluster.cluster in positions and not positions[cluster.cluster].isdisjoint(cluster.positions)
+
+    def select(span: ArchiveSpan, changes: Iterator[Change]) -> Iterator[Change]:
+        for change in select_changes(changes, span, after, until, database_id):
+            if change.HasField("schema") or any(map(has_record, change.clusters)):
+                yield change
+
+    with closing(_scan_files(archive, archive.find_files(after, until))) as files:
+        for is_summarized, run in groupby(files, lambda file: file.is_summarized):
+            numbers = []
+            for file in run:
+                archive.refuse_gap(file.span)
+                changes = select(file.span, _decode_changes(archive, file.number, file.messages))
+                if not is_summarized:
+                    yield from changes
+                elif next(changes, None) is not None:
+                    numbers.append(file.number)
+            with closing(archive.run_for_files(archive.read_file, numbers)) as whole_files:
+                for whole_file in whole_files:
+                    yield from select(whole_file.header.span, archive.decode_changes(whole_file))

@@ -1,0 +1,66 @@
+"""Writes changes into the archive of a repository, without a cluster and without an archiver."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import batched, groupby
+
+from quiesce.records.changes import ChangePosition, derive_statement_id
+from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce_core.repository import Repository
+from quiesce_core.repository.archive import Archive
+
+START_MS = 1_800_000_000_000
+
+
+def get_position(change: Change) -> ChangePosition:
+    return ChangePosition.from_message(change.position)
+
+
+def make_change(
+    index: int, positions: Sequence[int] = (0,), *, statement_id: int = 0, user: str = "", database_id: int = 1
+) -> Change:
+    """Return an update of records in record cluster 9. Entry `index` is that many seconds after START_MS."""
+    count = len(positions)
+    cluster = ClusterChange(
+        cluster=9,
+        class_name="Item",
+        positions=positions,
+        versions=[index] * count,
+        kinds=[1] * count,
+        created=[False] * count,
+        bodies=[b'{"n":%d}' % index] * count,
+    )
+    return Change(
+        position=ChangePosition(index, 0).to_message(),
+        time_ms=START_MS + index * 1000,
+        database_id=database_id,
+        database=f"db{database_id}",
+        user=user,
+        statement_id=statement_id or derive_statement_id(index, 0),
+        clusters=[cluster],
+    )
+
+
+def write_archive(
+    repository: Repository,
+    cluster_id: str,
+    changes: Sequence[Change],
+    *,
+    after: ChangePosition = ChangePosition(0),  # noqa: B008 - immutable
+    after_ms: int = 0,
+    until: ChangePosition | None = None,
+    commands_per_file: int = 3,
+) -> Archive:
+    """Append changes to an archive. A new one begins after `after`, at `after_ms` or a second before the first change.
+
+    A last, empty file reaches `until` (default: the end of the last change's entry), a second after the last change.
+    """
+    archive = Archive(repository, cluster_id)
+    end = archive.read_end() or archive.start(after, after_ms or max(changes[0].time_ms - 1000, 0))
+    commands = [list(command) for _, command in groupby(changes, get_position)]
+    for batch in batched(commands, commands_per_file):
+        last = batch[-1][-1]
+        end = archive.append(end, [change for command in batch for change in command], get_position(last), last.time_ms)
+    archive.append(end, [], until or ChangePosition(end.position.log_index), end.time_ms + 1000)
+    return archive
