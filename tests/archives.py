@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import batched, groupby
+from itertools import groupby
 
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
@@ -59,7 +59,8 @@ def write_archive(
     archive = Archive(repository, cluster_id)
     end = archive.read_end() or archive.start(after, after_ms or max(changes[0].time_ms - 1000, 0))
     commands = [list(command) for _, command in groupby(changes, get_position)]
-    for batch in batched(commands, commands_per_file):
+    for first in range(0, len(commands), commands_per_file):
+        batch = commands[first : first + commands_per_file]
         last = batch[-1][-1]
         end = archive.append(end, [change for command in batch for change in command], get_position(last), last.time_ms)
     archive.append(end, [], until or ChangePosition(end.position.log_index), end.time_ms + 1000)

@@ -63,9 +63,9 @@ def list_archived_clusters(repository: Repository) -> list[str]:
 class Archive:
     """The change files of one cluster in one repository. Several threads may use it at the same time.
 
-    Every method may raise RepositoryUnusable, and those that write also RepositoryFull. A reader first pins the snapshot
-    from which it starts, with `pin_while_reading`. Retention then keeps all later files. A long-lived object remembers
-    headers, and needs fewer requests. `clock` returns Unix milliseconds.
+    Every method may raise RepositoryUnusable, and those that write also RepositoryFull. A reader first pins the
+    snapshot from which it starts, with `pin_while_reading`. Retention then keeps all later files. A long-lived object
+    remembers headers, and needs fewer requests. `clock` returns Unix milliseconds.
     """
 
     def __init__(self, repository: Repository, cluster_id: str, clock: Callable[[], int] = clock_ms) -> None:
@@ -402,7 +402,9 @@ class _FileSearch:
         last_files = next(filter(None, map(self._list_files, reversed(self._groups))), {})
         self._numbers = range(archive_format.list_group_numbers(first_group).start, max(last_files, default=-1) + 1)
 
-    def find_file(self, is_reached: Callable[[ArchiveSpan], bool], target: str, *, last: bool = False) -> ChangeFileHeader:
+    def find_file(
+        self, is_reached: Callable[[ArchiveSpan], bool], target: str, *, last: bool = False
+    ) -> ChangeFileHeader:
         """Return the first undamaged file that reaches the target, or with `last` the last file if it does.
 
         Raises:

@@ -23,7 +23,7 @@ from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.snapshot.manifest import Manifest
 
-# If the changes of a group are longer without their bodies, its summary lacks them. The files of such a group are large,
+# If the changes of a group are longer without their bodies, its summary lacks them. Such a group has large files,
 # so the number of requests no longer decides how long it takes to read them.
 MAX_SUMMARY_BYTES = 8 << 20
 
@@ -112,7 +112,7 @@ class _Link(NamedTuple):
 def describe_archive(archive: Archive) -> ArchiveOutline:
     """Return the outline of an archive. It reads only headers, and for a summarized group only that of its summary.
 
-    So damage in older files shows only after `check_repository` has found it. A reader of the changes always notices it.
+    So damage in older files shows only after `check_repository` has found it. Readers of changes always notice it.
     """
     first_group = archive.read_first_group()
     spans: list[ArchiveSpan] = []

@@ -28,7 +28,6 @@ from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.s3_connection import API_THREADS, ARCHIVED_CODE, S3Connection, get_error_code
 from quiesce_core.repository.storage import (
     CHANGES,
-    SUMMARIES,
     DRILLS,
     FORMAT,
     KEYS,
@@ -36,6 +35,7 @@ from quiesce_core.repository.storage import (
     NOT_A_REPOSITORY_HINT,
     PACKS,
     SNAPSHOTS,
+    SUMMARIES,
     TABLES,
     ObjectInfo,
     is_object_name,
