@@ -128,6 +128,11 @@ def format_time(unix_ms: int, zone: tzinfo | None = None) -> str:
     return _format_datetime(unix_ms, zone, "seconds") if unix_ms else "-"
 
 
+def format_exact_time(unix_ms: int, zone: tzinfo | None = None) -> str:
+    """Return a time as `format_time` does, but with milliseconds. `--at` reads the same time from this text."""
+    return _format_datetime(unix_ms, zone, "milliseconds")
+
+
 def format_time_of_day(unix_ms: int) -> str:
     """Return the local time of day, such as `19:30:00.125+01`."""
     return _format_datetime(unix_ms, None, "milliseconds").rpartition(" ")[2]

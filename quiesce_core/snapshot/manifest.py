@@ -46,6 +46,8 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
 
 
 FORMAT_VERSION = 1
+# In a manifest that only describes a state, and is never published.
+NO_DIGEST = "0" * 64
 
 # Manifests are not trusted. Their digests become names of files, and their numbers go into messages with fixed sizes.
 Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
@@ -244,7 +246,6 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
     if source is not None:
         indexes = [index for index in source.unbuilt_indexes if index.database == name]
         source = msgspec.structs.replace(source, unbuilt_indexes=indexes, unbuilt_index_count=len(indexes))
-    no_digest = "0" * 64
     return Manifest(
         snapshot_id=manifest.snapshot_id,
         cluster_id=manifest.cluster_id,
@@ -259,8 +260,8 @@ def reduce_manifest(manifest: Manifest, name: str) -> Manifest:
         source=source,
         databases=[database for database in manifest.databases if database.name == name],
         complete=False,
-        content_id=no_digest,
-        table=TableSummary(no_digest, 0, 0),
+        content_id=NO_DIGEST,
+        table=TableSummary(NO_DIGEST, 0, 0),
         packs=[],
         totals=Totals(**dict.fromkeys(Totals.__struct_fields__, 0)),
         base=None,

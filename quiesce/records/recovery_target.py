@@ -1,0 +1,103 @@
+"""The text forms of a recovery target: the values of `--at` and `--before`. Every program uses these parsers."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from datetime import UTC, datetime, time, timedelta
+
+from quiesce.errors import InvalidRequest
+from quiesce.records.changes import ChangePosition, format_statement_id, parse_statement_id
+from quiesce.text import clock_ms, format_exact_time, format_rfc3339, format_time, parse_duration_ms
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+
+END = "end"
+_POSITION = re.compile(r"[0-9.]+")
+_TIME_OF_DAY = re.compile(r"[0-9]{2}:")
+# The first letter of each word is its unit in a duration.
+_UNIT_WORD = re.compile(r"(?:sec|second|minute|hour|day|week)s?\b")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def parse_target(text: str) -> RecoveryTarget:
+    """Return the target for a time as in `parse_time_ms`, a log position such as `1234.5`, or `end`.
+
+    Raises:
+        InvalidRequest: the text is none of them.
+    """
+    text = text.strip()
+    if text == END:
+        return RecoveryTarget(end=True)
+    if _POSITION.fullmatch(text):
+        return RecoveryTarget(position=ChangePosition.parse(text).to_message())
+    try:
+        return RecoveryTarget(time_ms=parse_time_ms(text))
+    except ValueError as error:
+        raise InvalidRequest(detail=f"{error}. A log position such as 1234.5 and `{END}` are also valid") from None
+
+
+def parse_statement_target(text: str) -> RecoveryTarget:
+    """Return the target before the statement with this id. Raises InvalidRequest."""
+    return RecoveryTarget(before_statement=parse_statement_id(text.strip()))
+
+
+def parse_time_ms(text: str) -> int:
+    """Return the Unix milliseconds of `2026-12-18 10:15:30`, of `10:15` today, or of `10 minutes ago`.
+
+    A time without a zone is local.
+
+    Raises:
+        ValueError: the text is no time, or the clocks were changed at this local time.
+    """
+    text, time_ms = text.strip(), -1
+    if text.lower().endswith(" ago"):
+        with contextlib.suppress(ValueError):
+            duration = _UNIT_WORD.sub(lambda word: word[0][0], text.lower().removesuffix(" ago"))
+            time_ms = clock_ms() - parse_duration_ms(duration)
+    elif (timestamp := _parse_timestamp(text)) is not None:
+        if timestamp.tzinfo is None and timestamp.astimezone() != timestamp.replace(fold=1).astimezone():
+            raise ValueError(f"the clocks were changed at `{text}`. Add the offset from UTC, such as +01:00")
+        time_ms = (timestamp.astimezone() - _EPOCH) // timedelta(milliseconds=1)
+    if time_ms <= 0:
+        raise ValueError(f'`{text}` is not a time. Examples: "2026-12-18 10:15:30", 10:15, "10 minutes ago"')
+    return time_ms
+
+
+def _parse_timestamp(text: str) -> datetime | None:
+    try:
+        if _TIME_OF_DAY.match(text):
+            time_of_day = time.fromisoformat(text)
+            return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day)
+        timestamp = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    # Near the limits of the calendar, a change of the zone overflows.
+    return timestamp if 1970 <= timestamp.year < 9999 else None
+
+
+def format_target(target: RecoveryTarget) -> str:
+    """Return a target for a sentence that does not know the reader's zone, such as `log position 1234.5`."""
+    match target.WhichOneof("kind"):
+        case "time_ms":
+            return format_exact_time(target.time_ms, UTC)
+        case "position":
+            return f"log position {ChangePosition.from_message(target.position)}"
+        case "before_statement":
+            return f"the state before statement {format_statement_id(target.before_statement)}"
+    return "the end of the archive"
+
+
+def format_point(point: ResolvedTarget) -> str:
+    """Return what a target means, with the local time, such as `log position 1234.5 of 2026-12-18 10:15:30+01`."""
+    return f"log position {ChangePosition.from_message(point.position)} of {format_time(point.time_ms)}"
+
+
+def point_to_json(point: ResolvedTarget) -> dict[str, object]:
+    """Return what a target means, for programs."""
+    return {
+        "position": str(ChangePosition.from_message(point.position)),
+        "time": format_rfc3339(point.time_ms),
+        "snapshot_id": point.snapshot_id,
+        "cluster_id": point.cluster_id,
+        "warnings": list(point.warnings),
+    }
