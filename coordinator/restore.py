@@ -74,12 +74,15 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
 
     Raises:
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
+        InvalidRequest: the request has archived changes, and a node is too old for them.
     """
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
             raise StagingSharesAuthority(node_id=status.node_id, cluster=Lineage.from_manifest(manifest).name)
     outdated_id = next((status.node_id for status in statuses if status.supported_level < FULL_STATE_LEVEL), 0)
+    if outdated_id and request.HasField("until"):
+        raise InvalidRequest(detail=f"node {outdated_id} is older than version 0.3.0, and cannot restore changes")
     with_users = manifest.user_table is not None and not (staging or request.exclusions.users or outdated_id)
     return RestorePlan(with_users=with_users, staging=staging, outdated_node_id=outdated_id)
 

@@ -34,6 +34,7 @@ from quiesce.errors import (
     InvalidRequest,
     RepositoryMissing,
 )
+from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository
@@ -164,6 +165,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
             exclusions=request.exclusions,
             cluster_name=config.cluster_name,
             with_users=request.with_users,
+            until=ChangePosition.from_until(request),
         )
 
     return load_snapshot

@@ -366,6 +366,12 @@ class DatabaseNotInSnapshot(UnknownDatabase):
     """
 
 
+class DatabaseNotAtPoint(DatabaseNotInSnapshot):
+    """There was no database `{database}` at log position {position}. If it was dropped, choose an earlier time, or use
+    `--before` with the statement that `quiesce history --help` helps you find.
+    """
+
+
 class DatabaseExists(NotApplied, status=Status.ALREADY_EXISTS):
     """Database `{database}` already exists. Choose another name, or drop the database first."""
 
@@ -571,6 +577,22 @@ class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
 class SnapshotDeleted(UnknownSnapshot):
     """Snapshot {snapshot_id} is no longer in repository {repository}: it was deleted while you were reading it. Open
     another snapshot. To keep one for as long as you need it, pin it: see `quiesce snapshots pin --help`.
+    """
+
+
+class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
+    """Repository {repository} cannot restore {target}: {detail}."""
+
+
+class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Nothing was restored: the repository has changes after its newest snapshot, up to {time}. To restore
+    them too, use `--at end` in place of `latest`. To leave them out, use the id of the snapshot: {snapshot_id}.
+    """
+
+
+class ChangesDoNotFit(QuiesceError, status=Status.DATA_LOSS):
+    """The archived changes do not fit snapshot {snapshot_id}: {detail}. Use a snapshot without changes, or an earlier
+    time. Make a backup, so that later times have a new base, and report this as a bug.
     """
 
 

@@ -28,6 +28,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
+from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import (
     RECOVERY_STATE_FAILED,
@@ -102,14 +103,19 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._events.write(RecoveryEvent(recovery=Recovery(writing=True)))
 
 
-def _open_point(source: RecoverySource, request: RecoverRequest) -> RecoveryPoint:
+def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
     if source.file:
         point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
         if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
     else:
         repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
-        point = RecoveryPoint(repository, repository.find_snapshot(request.snapshot_id))
+        point = RecoveryPoint(
+            repository,
+            repository.find_snapshot(request.snapshot_id),
+            until=ChangePosition.from_message(request.point.position) if request.HasField("point") else None,
+            on_progress=lambda: attempt.report_progress("changes"),
+        )
     return point
 
 
@@ -120,7 +126,7 @@ async def _run_engine(task: RecoveryTask, recovery: Recovery, events: _EventWrit
     ) as client:
         attempt = _SupervisedAttempt(recovery, task, client, events)
         attempt.report_progress("open")
-        point = await asyncio.to_thread(_open_point, task.source, request)
+        point = await asyncio.to_thread(_open_point, task.source, request, attempt)
         # The coordinator does not know the snapshot in a file.
         request.snapshot_id = point.manifest.snapshot_id
         recover = recover_part if request.HasField("selection") else recover_database

@@ -264,6 +264,7 @@ def _find_by_request_id(jobs: list[RecoveryJob], request: RecoverRequest, user: 
         earlier.CopyFrom(job.message.request)
         # `latest` may mean another snapshot by now.
         earlier.snapshot_id = request.snapshot_id if request.snapshot_id in ("", LATEST) else earlier.snapshot_id
+        earlier.ClearField("point")
         if (earlier, job.message.user) != (request, user):
             raise RequestIdReused(request_id=request.request_id, job_id=job.id)
     return job

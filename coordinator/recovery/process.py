@@ -74,16 +74,31 @@ class RecoveryProcesses:
     async def choose_snapshot(self, request: RecoverRequest, lineage: Lineage, user: str) -> None:
         """Put the id of its snapshot into a request. `latest` means this cluster, if the repository has its snapshots.
 
+        A request with a target also gets `point`, so that all attempts recover the same state.
+
         Raises:
+            OutsideRecoveryWindow: the archive does not have the target.
             UnknownRepository, UnknownSnapshot, SeveralClusters, UploadGone: there is nothing to recover.
             PartOfOtherDatabase: the request is for a part, and the cluster was set back to before the snapshot.
         """
+        request.ClearField("point")
         if request.upload_id:
             # Only the child process reads a file, because it may be hostile.
             self.uploads.find_source(request.upload_id, user)
             return
         location, snapshot_id = self._locate(request.repository), request.snapshot_id or LATEST
-        if snapshot_id == LATEST and not request.cluster_id:
+        if request.HasField("at"):
+            point = await self._repositories.resolve_target(
+                location,
+                request.at,
+                snapshot_id=snapshot_id,
+                cluster_id=request.cluster_id,
+                lineage=lineage,
+                database=request.database,
+            )
+            request.point.CopyFrom(point)
+            manifest = await self._repositories.find_manifest(location, point.snapshot_id)
+        elif snapshot_id == LATEST and not request.cluster_id:
             manifest = await self._repositories.find_latest_in_history(location, lineage)
             if manifest.cluster_id != lineage.cluster_id and not request.HasField("selection"):
                 manifest = await self._choose_latest_of_ancestor(location, lineage, manifest)

@@ -16,6 +16,7 @@ from coordinator.recovery.process import RecoveryProcesses
 from coordinator.transfer.streams import FileCall
 from quiesce.errors import InvalidRequest, UnknownJob
 from quiesce.limits import REQUEST_ID_CHARACTERS, REQUEST_TEXT, UPLOAD_S
+from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1 import recovery_pb2, recovery_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_WRITE
@@ -140,6 +141,7 @@ def build_audit_entry(recovery: Recovery) -> AuditEntry:
     subject = {
         "job_id": recovery.id,
         "snapshot_id": request.snapshot_id,
+        "position": str(ChangePosition.from_message(request.point.position)) if request.HasField("point") else "",
         "database": request.database,
         "target": get_target(request),
         "records": str(recovery.report.records or ""),
@@ -165,8 +167,8 @@ def _validate_request(request: RecoverRequest) -> None:
         raise InvalidRequest(detail=f"database `{SYSTEM}` belongs to the coordinators, and cannot be recovered")
     if len(request.request_id) > REQUEST_ID_CHARACTERS:
         raise InvalidRequest(detail=f"request_id is longer than {REQUEST_ID_CHARACTERS} characters")
-    if request.upload_id and (request.repository or request.cluster_id):
-        raise InvalidRequest(detail="a file has one snapshot, so it takes no repository and no cluster id")
+    if request.upload_id and (request.repository or request.cluster_id or request.HasField("at")):
+        raise InvalidRequest(detail="a file has one snapshot, so it takes no repository, no cluster id and no target")
     if request.on_conflict not in OnConflict.values():
         raise InvalidRequest(detail=f"on_conflict has the unknown value {request.on_conflict}")
     if request.HasField("selection") and request.replace:

@@ -53,6 +53,9 @@ from quiesce_core.repository.summary import (
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from typing import Any
+from quiesce_core.repository.targets import resolve_target
 from quiesce_core.snapshot.history import Lineage, build_exact_selector, find_latest_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument
 
@@ -426,6 +429,12 @@ class Repositories:
         """Return the manifest of a snapshot; see `Repository.find_snapshot`."""
         return await self._threads.run_with_repository(
             location, lambda repository: repository.find_snapshot(snapshot_id, cluster_id)
+        )
+
+    async def resolve_target(self, location: str, target: RecoveryTarget, **options: Any) -> ResolvedTarget:
+        """Return what a target means. `quiesce_core.repository.targets.resolve_target` has the options and errors."""
+        return await self._threads.run_with_repository(
+            location, lambda repository: resolve_target(repository, target, **options)
         )
 
     async def find_latest_in_history(self, location: str, lineage: Lineage) -> Manifest:

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 from google.protobuf.message import Message
@@ -41,6 +41,7 @@ from quiesce.limits import (
     SNAPSHOT_READ_S,
     SNAPSHOT_READS,
 )
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.node_pb2 import CheckpointPosition, MemberList
@@ -79,19 +80,18 @@ class _DatabaseRequest(Protocol):
     database: str
 
 
+class _DatabaseKey(NamedTuple):
+    location: str
+    snapshot_id: str
+    until: ChangePosition | None
+    name: str
+
+
 @dataclass(slots=True)
 class _OpenDatabase:
     point: RecoveryPoint
     database: SnapshotDatabase
-    # The rows of the database in the page table.
-    rows: list[SegmentRow]
     idle_timer: asyncio.TimerHandle | None = None
-
-    def find_rows(self, pages: Iterable[tuple[int, int]]) -> Iterator[SegmentRow]:
-        """Yield the rows of some pages, each given by its record cluster and its number."""
-        for page in pages:
-            start, end = (search(self.rows, page, key=_get_page) for search in (bisect_left, bisect_right))
-            yield from self.rows[start:end]
 
 
 class SnapshotRecordsService(SnapshotRecordsServicer):
@@ -121,8 +121,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         # A service lives no longer than its cluster, so this never changes.
         self._lineage: Lineage | None = None
         self._slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SNAPSHOT_READS))
-        # By repository, snapshot and name. The database that was used last comes last.
-        self._open_databases: dict[tuple[str, str, str], _OpenDatabase] = {}
+        # The database that was used last comes last.
+        self._open_databases: dict[_DatabaseKey, _OpenDatabase] = {}
+        self._openings: dict[_DatabaseKey, asyncio.Future[_OpenDatabase]] = {}
 
     async def ListRepositories(
         self, request: messages.ListRepositoryNamesRequest, context: Context
@@ -153,25 +154,39 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.OpenSnapshotDatabaseResponse:
         """Find a snapshot, and return the definition of a database."""
         location, lineage = self._locate(request.repository), await self._fetch_lineage()
-        snapshot_id = require_snapshot_id(request.snapshot_id)
+        snapshot_id, point = require_snapshot_id(request.snapshot_id), None
+        if request.HasField("at"):
+            resolve = partial(
+                self._repositories.resolve_target,
+                location,
+                request.at,
+                snapshot_id=snapshot_id,
+                cluster_id=request.cluster_id,
+                lineage=lineage,
+                database=request.database,
+            )
+            point = await self._run_in_slot(location, resolve)
 
         async def find_manifest() -> Manifest:
+            if point is not None:
+                return await self._repositories.find_manifest(location, point.snapshot_id)
             if snapshot_id == LATEST and not request.cluster_id:
                 return await self._repositories.find_latest_in_history(location, lineage)
             return await self._threads.run_with_repository(
                 location, lambda repository: repository.find_snapshot(snapshot_id, request.cluster_id)
             )
 
-        manifest = await self._run_in_slot(location, find_manifest)
-        request.snapshot_id, snapshot = manifest.snapshot_id, _describe_snapshot(manifest, CALLER.get())
+        request.snapshot_id, caller = (await self._run_in_slot(location, find_manifest)).snapshot_id, CALLER.get()
         return await self._read(
             request,
             lambda opened: messages.OpenSnapshotDatabaseResponse(
-                snapshot=snapshot,
+                snapshot=_describe_snapshot(opened.point.manifest, caller),
+                point=point,
                 database=opened.database.definition,
-                manifest=encode_manifest(reduce_manifest(manifest, request.database)),
+                manifest=encode_manifest(reduce_manifest(opened.point.manifest, request.database)),
                 from_encrypted_repository=opened.point.repository.protection.encrypted,
             ),
+            point and ChangePosition.from_message(point.position),
         )
 
     async def ListPages(
@@ -185,7 +200,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             summaries = (messages.SnapshotPage(**page._asdict()) for page in remaining)
             return messages.ListSnapshotPagesResponse(pages=_fill_response(request, summaries), total=len(pages))
 
-        return await self._read(request, list_pages)
+        return await self._read(request, list_pages, ChangePosition.from_until(request))
 
     async def ReadPages(
         self, request: messages.ReadSnapshotPagesRequest, context: Context
@@ -193,7 +208,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         """Return the next records of some pages."""
 
         def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
-            rows, skip = opened.find_rows(map(_get_page, request.pages)), request.skip
+            rows, skip = opened.database.find_rows(map(_get_page, request.pages)), request.skip
             # A page can have gigabytes, so the segments of earlier answers are not read again.
             while (first_row := next(rows, None)) is not None and skip >= first_row.records:
                 skip -= first_row.records
@@ -202,7 +217,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             records = islice(opened.point.read_records(_take_rows(request, chain([first_row], rows))), skip, None)
             return messages.SnapshotRecordList(records=_fill_response(request, records))
 
-        return await self._read(request, read_pages)
+        return await self._read(request, read_pages, ChangePosition.from_until(request))
 
     async def Get(self, request: messages.GetSnapshotRecordsRequest, context: Context) -> messages.SnapshotRecordList:
         """Return records by their ids."""
@@ -211,14 +226,15 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         def get_records(opened: _OpenDatabase) -> messages.SnapshotRecordList:
             ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
-            rows = opened.find_rows({(cluster, position // PAGE_POSITIONS) for cluster, position in ids})
-            if len(ids) <= 1 or sum(max(row.raw_length, _MIN_ROW_BYTES) for row in rows) <= _GET_PAGES_BYTES:
+            pages = {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
+            sizes = filter(None, map(opened.database.estimate_page_bytes, pages))
+            if len(ids) <= 1 or sum(max(size, _MIN_ROW_BYTES) for size in sizes) <= _GET_PAGES_BYTES:
                 response = messages.SnapshotRecordList(records=opened.database.get_records(ids))
                 if response.ByteSize() <= READ_RESPONSE_BYTES:
                     return response
             raise AnswerTooLarge(records=len(ids), limit=READ_RESPONSE_BYTES)
 
-        return await self._read(request, get_records)
+        return await self._read(request, get_records, ChangePosition.from_until(request))
 
     async def ReadSegments(
         self, request: messages.ReadSnapshotSegmentsRequest, context: Context
@@ -226,14 +242,14 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         """Return the next segments of a database."""
 
         def read_segments(opened: _OpenDatabase) -> messages.ReadSnapshotSegmentsResponse:
-            rows = opened.rows
+            rows = opened.database.rows
             selected = _take_rows(request, islice(rows, min(request.skip, len(rows)), None))
             segments = map(_segment_to_message, opened.point.read_segments(selected))
             return messages.ReadSnapshotSegmentsResponse(segments=_fill_response(request, segments), total=len(rows))
 
         return await self._read(request, read_segments)
 
-    async def _read(self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result]) -> Result:
+    async def _read(self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None) -> Result:
         """Check the caller's right to the snapshot, and call `read` in a thread.
 
         The guard of the server has checked the right to the database, by its name.
@@ -255,30 +271,32 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         async def open_and_read() -> Result:
             try:
-                opened = await self._open_database(location, snapshot_id, request.database)
+                opened = await self._open_database(_DatabaseKey(location, snapshot_id, until, request.database))
             except UnknownSnapshot:
                 raise SnapshotDeleted(snapshot_id=snapshot_id, repository=location) from None
             return await self._threads.run(location, lambda: read_and_check(opened))
 
         return await self._run_in_slot(location, open_and_read)
 
-    async def _open_database(self, location: str, snapshot_id: str, name: str) -> _OpenDatabase:
-        """Return an open database, if the caller may read its snapshot. Raises NotAllowed."""
-        # The databases of one snapshot share its page table.
-        points = (other.point for key, other in self._open_databases.items() if key[:2] == (location, snapshot_id))
+    async def _open_database(self, key: _DatabaseKey) -> _OpenDatabase:
+        """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
+        # The databases of one point share its page table and its changes.
+        points = (other.point for other_key, other in self._open_databases.items() if other_key[:3] == key[:3])
         point = next(points, None)
-        manifest = point.manifest if point else await self._repositories.find_manifest(location, snapshot_id)
-        _authorize_snapshot(await self._fetch_lineage(), manifest)
+        manifest = point.snapshot if point else await self._repositories.find_manifest(key.location, key.snapshot_id)
+        _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
-            own_point = point or RecoveryPoint(repository, manifest, is_pinned=False)
-            return _OpenDatabase(own_point, own_point.open_database(name), own_point.list_rows(name))
+            own_point = point or RecoveryPoint(repository, manifest, until=key.until, is_pinned=False)
+            return _OpenDatabase(own_point, own_point.open_database(key.name))
 
-        key = location, snapshot_id, name
-        if key in self._open_databases:
-            opened = self._open_databases[key]
-        else:
-            opened = await self._threads.run_with_repository(location, open_in_repository)
+        if (opened := self._open_databases.get(key)) is None:
+            # Reading the changes may take longer than a call. Its repetition must not begin again.
+            if key not in self._openings:
+                opening = self._threads.run_with_repository(key.location, open_in_repository)
+                self._openings[key] = asyncio.ensure_future(opening)
+                self._openings[key].add_done_callback(lambda _: self._openings.pop(key))
+            opened = await self._openings[key]
         self._close_database(key)
         self._open_databases[key] = opened
         opened.idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close_database, key)
@@ -286,7 +304,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             self._close_database(next(iter(self._open_databases)))
         return opened
 
-    def _close_database(self, key: tuple[str, str, str]) -> None:
+    def _close_database(self, key: _DatabaseKey) -> None:
         opened = self._open_databases.pop(key, None)
         if opened is not None and opened.idle_timer is not None:
             opened.idle_timer.cancel()
@@ -336,9 +354,13 @@ def is_own_snapshot(lineage: Lineage, manifest: Manifest) -> bool:
     return has_own_name and lineage.includes(manifest)
 
 
-def _authorize_snapshot(lineage: Lineage, manifest: Manifest) -> None:
-    """Raise NotAllowed for a snapshot of another cluster, unless the caller could also recover it into this one."""
+def _authorize_snapshot(lineage: Lineage, manifest: Manifest, until: ChangePosition | None) -> None:
+    """Raise NotAllowed for a point of another cluster, unless the caller could also recover it into this one."""
     caller = CALLER.get()
+    if until is not None:
+        # An ancestor may have continued after this cluster was restored from it.
+        position = msgspec.structs.replace(manifest.log_position, index=until.log_index)
+        manifest = msgspec.structs.replace(manifest, log_position=position)
     if caller is not None and RIGHT_RESTORE not in caller.rights and not is_own_snapshot(lineage, manifest):
         roles = format_roles_with_right(RIGHT_RESTORE)
         raise NotAllowed(

@@ -44,6 +44,10 @@ from quiesce_core.repository.removal import (
 from quiesce_core.repository.restore_check import check_restorable
 from quiesce_core.server.access import require_right
 from quiesce_core.server.admission import paginate
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_core.repository.targets import check_no_later_changes
+from quiesce_core.snapshot.manifest import LATEST, encode_manifest
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
@@ -104,11 +108,16 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         return snapshot_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
     async def Get(self, request: snapshot_pb2.GetSnapshotRequest, context: Context) -> snapshot_pb2.SnapshotDetails:
-        """Return one snapshot."""
-        location = self._locate(request.repository)
-        return await self._repositories.get_snapshot_details(
-            location, require_snapshot_id(request.snapshot_id), request.cluster_id
+        """Return one snapshot, or the one from which a target is restored."""
+        location, snapshot_id = self._locate(request.repository), require_snapshot_id(request.snapshot_id)
+        if not request.HasField("at"):
+            return await self._repositories.get_snapshot_details(location, snapshot_id, request.cluster_id)
+        point = await self._repositories.resolve_target(
+            location, request.at, snapshot_id=snapshot_id, cluster_id=request.cluster_id
         )
+        details = await self._repositories.get_snapshot_details(location, point.snapshot_id)
+        details.point.CopyFrom(point)
+        return details
 
     async def Verify(
         self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
@@ -156,6 +165,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             # Even an empty message would be an unknown field for a node of version 0.2.0.
             exclusions=exclusions if exclusions.ByteSize() else None,
             with_users=plan.with_users,
+            until=request.until if request.HasField("until") else None,
         )
         snapshot_pin = self._repositories.pin_temporarily(
             location, node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
@@ -177,9 +187,12 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         """Check the nodes and the snapshot of a restore, and change nothing."""
         location, manifest, plan = await self._plan_restore(request)
         exclusions = build_node_exclusions(request, plan)
-        await self._threads.run_with_repository(
-            location, lambda repository: check_restorable(repository, manifest, exclusions)
+        until = ChangePosition.from_until(request)
+        described = await self._threads.run_with_repository(
+            location, lambda repository: check_restorable(repository, manifest, exclusions, until)
         )
+        if described is not manifest:
+            plan.point_manifest = encode_manifest(described)
         return plan
 
     async def _plan_restore(
@@ -190,6 +203,12 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         check_members(request.members)
         # Resolve `latest` once, because every node must load the same snapshot.
         manifest = await self._repositories.find_manifest(location, require_snapshot_id(request.snapshot_id))
+        if request.snapshot_id == LATEST and request.HasField("until"):
+            raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
+        if request.snapshot_id == LATEST:
+            target = RecoveryTarget(end=True)
+            end = await self._repositories.resolve_target(location, target, snapshot_id=manifest.snapshot_id)
+            check_no_later_changes(manifest, end)
         async with self._connect([to_client_address(member.address) for member in request.members]) as nodes:
             statuses = await check_awaiting_restore(nodes, request.members)
         return location, manifest, plan_restore(request, manifest, statuses)

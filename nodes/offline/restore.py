@@ -1,7 +1,7 @@
 """Restores a snapshot into the data directory of a node, or into the directories of a whole new cluster.
 
 Every segment is checked while it is loaded. Then the store is read back, and its content id is compared with the
-manifest. See docs/formats/snapshot.md, "Restore".
+manifest. See docs/formats/snapshot.md, "Restore". Archived changes are merged into the pages before they are loaded.
 
 The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
 `system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
@@ -14,6 +14,7 @@ import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from pathlib import Path
@@ -28,8 +29,9 @@ from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import StoredRecords, UnfitIndex
 from nodes.worker.messages import SnapshotCounts
-from nodes.worker.walk import compute_store_content_id
+from nodes.worker.walk import compute_store_table
 from quiesce.errors import (
+    ChangesDoNotFit,
     DamagedObject,
     DamagedStore,
     DatabaseNotRestored,
@@ -39,6 +41,7 @@ from quiesce.errors import (
     build_disk_error,
 )
 from quiesce.records import create
+from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 from quiesce_core.base.durable_files import sync_directory, sync_path
@@ -65,6 +68,7 @@ from quiesce_core.snapshot import (
     encode_database_segments,
 )
 from quiesce_core.snapshot.history import Lineage, generate_cluster_id
+from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, KeyOwner
 
 _log = structlog.get_logger("restore")
@@ -75,7 +79,10 @@ _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))
 
 @dataclass(frozen=True, slots=True)
 class RestoreReport:
-    """What was restored, and the log position at which the new cluster's log begins."""
+    """What was restored, and the log position at which the new cluster's log begins.
+
+    With archived changes, `manifest` describes the state after them, and has the content id of the new store.
+    """
 
     manifest: Manifest
     index: int
@@ -97,18 +104,21 @@ def restore_node(
     exclusions: RestoreExclusions | None = None,
     cluster_name: str = "",
     with_users: bool = False,
+    until: ChangePosition | None = None,
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
     The caller holds the lock of the directory. `snapshot_id` may be `latest`. `progress` is called after every segment,
     and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
     After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
-    Without `with_users`, the users of the snapshot are checked, but not loaded.
+    Without `with_users`, the users of the snapshot are checked, but not loaded. With `until`, from `resolve_target`,
+    the node also contains the archived changes up to this position.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
         UnknownSnapshot, RepositoryUnusable: the snapshot does not exist, or cannot be read.
-        DamagedObject: an object of the snapshot is damaged.
+        DamagedObject: an object of the snapshot, or a change file, is damaged.
+        ChangesNotArchived, ArchiveGap, ChangesDoNotFit: the changes up to `until` cannot be restored.
         IndexNotRestored: the records do not fit an index.
         InvalidRequest: an exclusion is not in the snapshot.
         DatabaseNotRestored, DamagedStore: the restored store differs from the snapshot.
@@ -116,7 +126,10 @@ def restore_node(
     """
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = opened_repository.find_snapshot(snapshot_id)
-    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, manifest.log_position.index, cluster_name)
+    position = until or ChangePosition(manifest.log_position.index)
+    # The history has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
+    last_index = position.log_index - (position.number != END_OF_ENTRY)
+    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name)
     data = DataDirectory(data_directory)
     try:
         data_directory.mkdir(parents=True, exist_ok=True)
@@ -125,10 +138,9 @@ def restore_node(
             with pin_while_reading(
                 opened_repository, manifest.snapshot_id, f"node {node_id} loads it", on_pin_failure=_warn_unpinned
             ):
-                report = load_store(
-                    data, opened_repository, manifest, node_id, progress, exclusions, with_users=with_users
-                )
-            write_log_and_identity(data, manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
+                load = SnapshotLoad(opened_repository, manifest, progress, exclusions, until, data_directory)
+                report = load_store(data, load, node_id, with_users=with_users)
+            write_log_and_identity(data, report.manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
             # Leave the directory empty, without the marker of an unfinished attempt.
             data.begin_initialization()
@@ -143,22 +155,13 @@ def _warn_unpinned(error: QuiesceError) -> None:
     _log.warning("the snapshot is read without a pin", error=error.message())
 
 
-def load_store(
-    data: DataDirectory,
-    repository: Repository,
-    manifest: Manifest,
-    node_id: int,
-    progress: Callable[[RestoreProgress], None] | None,
-    exclusions: RestoreExclusions | None,
-    *,
-    with_users: bool,
-) -> RestoreReport:
+def load_store(data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_users: bool) -> RestoreReport:
     """Build the store in a new directory, read it back, and compare its content id.
 
     Raises what `restore_node` raises.
     """
+    repository, manifest = load.point.repository, load.point.manifest
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
-    load = SnapshotLoad(repository, manifest, progress, exclusions)
     load.progress.node_id = node_id
     # A drill loads no users, but must notice if a restore could not.
     snapshot_accounts = read_restored_accounts(repository, manifest, load.progress.exclusions)
@@ -184,28 +187,13 @@ def load_store(
     with CheckpointReader(loader.directory) as reader:
         if reader.list_accounts() != accounts:
             raise DamagedStore(path=data.store, detail="its users differ from those of the snapshot")
-        actual_id, expected_id = (
-            compute_store_content_id(reader, load.report_check_progress),
-            load.compute_expected_content_id(),
-        )
-        if actual_id != expected_id:
-            mismatched_databases = [
-                database.name
-                for database in reader.list_databases()
-                if compute_store_content_id(reader, load.report_check_progress, (database.name,))
-                != load.compute_expected_content_id(database.name)
-            ]
-            detail = f"its content id is {actual_id}, the snapshot's is {expected_id}"
-            if not mismatched_databases:
-                raise DamagedStore(path=data.store, detail=detail)
-            raise DatabaseNotRestored(
-                databases=", ".join(mismatched_databases),
-                detail=detail,
-                option=_format_exclusion_options(mismatched_databases),
-            )
+        table = compute_store_table(reader, load.report_check_progress)
+    load.compare_store(data.store, table)
+    if load.point.has_changes:
+        manifest = msgspec.structs.replace(manifest, content_id=compute_table_content_id(table))
+        load.progress.point_manifest = encode_manifest(manifest)
     load.progress.done = True
-    if progress is not None:
-        progress(load.progress)
+    load.report_progress()
     final_progress = load.progress
     return RestoreReport(
         manifest, index, term, final_progress.records, final_progress.index_entries, final_progress.bytes_read
@@ -230,10 +218,12 @@ def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: No
 
 
 class SnapshotLoad:
-    """Loads one snapshot. `progress` is called after every segment, and may raise an error to stop the load.
+    """Loads one recovery point. `progress` is called after every segment, and may raise an error to stop the load.
+
+    `until` and `temporary_directory` are as in `RecoveryPoint`.
 
     Raises:
-        DamagedObject: the page table is missing or damaged.
+        The errors of `RecoveryPoint` and of its `list_rows`.
         InvalidRequest: an exclusion names a database or an index that is not in the snapshot.
     """
 
@@ -243,22 +233,27 @@ class SnapshotLoad:
         manifest: Manifest,
         progress: Callable[[RestoreProgress], None] | None = None,
         exclusions: RestoreExclusions | None = None,
+        until: ChangePosition | None = None,
+        temporary_directory: Path | None = None,
     ) -> None:
-        self._point = RecoveryPoint(repository, manifest)
-        self._table = self._point.table
         self._exclusions = exclusions = exclusions or RestoreExclusions()
-        names = [database.name for database in self._table.databases]
-        check_exclusions(self._point, exclusions)
-        # The rows that the restored store must have, by the number of their database.
-        self._rows = {
-            number: self._point.list_rows(name) for number, name in enumerate(names) if name not in exclusions.databases
-        }
-        # The loaded databases with their numbers, by id.
-        self._databases: dict[int, tuple[int, SnapshotDatabase]] = {}
         self._on_progress = progress
-        self.progress = RestoreProgress(
-            step=RestoreStep.RESTORE_STEP_LOAD, pages_total=sum(map(len, self._rows.values())), exclusions=exclusions
+        self.progress = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions)
+        self.point = RecoveryPoint(
+            repository, manifest, until=until, on_progress=self.report_progress, temporary_directory=temporary_directory
         )
+        check_exclusions(self.point, exclusions)
+        if self.point.has_changes:
+            self.progress.point_manifest = encode_manifest(self.point.manifest)
+        self._names = [entry.name for entry in self.point.manifest.databases if entry.name not in exclusions.databases]
+        # The rows that the restored store must have, by the name of their database.
+        self._rows: dict[str, list[SegmentRow]] = {}
+        for name in self._names:
+            with self._add_exclusion_hint(name):
+                self._rows[name] = self.point.list_rows(name)
+        # The loaded databases, by id.
+        self._databases: dict[int, SnapshotDatabase] = {}
+        self.progress.pages_total = sum(map(len, self._rows.values()))
 
     def run(self, loader: RecordLoader) -> None:
         """Pass all databases and records to the loader.
@@ -267,59 +262,63 @@ class SnapshotLoad:
             DamagedObject: an object is missing or damaged. The loaded data is useless then.
         """
         # One plan covers all databases, so that small ones share their requests.
-        databases = self._point.open_databases([self._table.databases[number].name for number in self._rows])
-        segments = self._point.read_segments(
+        databases = self.point.open_databases(self._names)
+        segments = self.point.read_segments(
             [row for rows in self._rows.values() for row in rows if row.cluster != DATABASE_PAGE]
         )
-        for number in self._rows:
-            try:
-                self._load_database(loader, number, next(databases), segments)
-            except DamagedObject as damage:
-                raise self._add_exclusion_hint(damage, number) from damage
+        for name in self._names:
+            with self._add_exclusion_hint(name):
+                self._load_database(loader, next(databases), segments)
         if self.progress.pages_done != self.progress.pages_total:
             loaded = f"{self.progress.pages_done} of {self.progress.pages_total}"
             raise AssertionError(f"the loader took {loaded} segments")
 
     def read_key_owners(self, database_id: int, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owner pages of an index. Raises DamagedObject."""
-        if database_id not in self._databases:
+        if (database := self._databases.get(database_id)) is None:
             return  # `system`
-        number, database = self._databases[database_id]
-        try:
+        with self._add_exclusion_hint(database.definition.name):
             yield from database.read_key_owners(index_id)
-        except DamagedObject as damage:
-            raise self._add_exclusion_hint(damage, number) from damage
 
-    def compute_expected_content_id(self, name: str | None = None) -> str:
-        """Return the content id that the loaded databases, or one of them, must have.
+    def compare_store(self, path: Path, table: PageTable) -> None:
+        """Compare the digests of the restored store with the rows that were loaded.
 
-        Without exclusions it is that of the manifest, which the reader has compared with the same rows.
+        The reader has compared these rows with the manifest, or after changes with the checksums of the nodes.
+
+        Raises:
+            DatabaseNotRestored, DamagedStore: they differ.
         """
-        databases = self._table.databases
-        rows = [row for number, rows in self._rows.items() if name in (None, databases[number].name) for row in rows]
-        return compute_table_content_id(PageTable(databases, [], rows))
+        if (names := [database.name for database in table.databases]) != self._names:
+            raise DamagedStore(path=path, detail=f"it has the databases {names}, and the snapshot has {self._names}")
+        if differing := self.point.list_differing_databases(table, self._rows.__getitem__):
+            raise DatabaseNotRestored(
+                databases=", ".join(differing),
+                detail=f"its content id is {compute_table_content_id(table)}, which is not that of the snapshot",
+                option=_format_exclusion_options(differing),
+            )
+
+    def report_progress(self) -> None:
+        """Pass the present progress to the caller."""
+        if self._on_progress is not None:
+            self._on_progress(self.progress)
 
     def report_index_progress(self, entry_count: int) -> None:
         """Report how many index entries were built."""
         self.progress.step, self.progress.index_entries = RestoreStep.RESTORE_STEP_INDEX, entry_count
-        if self._on_progress is not None:
-            self._on_progress(self.progress)
+        self.report_progress()
 
     def report_check_progress(self, counts: SnapshotCounts) -> None:
         """Report how many records were read back."""
         self.progress.step, self.progress.records_checked = RestoreStep.RESTORE_STEP_CHECK, counts.records
-        if self._on_progress is not None:
-            self._on_progress(self.progress)
+        self.report_progress()
 
-    def _load_database(
-        self, loader: RecordLoader, number: int, database: SnapshotDatabase, segments: Iterator[Segment]
-    ) -> None:
+    def _load_database(self, loader: RecordLoader, database: SnapshotDatabase, segments: Iterator[Segment]) -> None:
         """Load a database. Its records come next in `segments`."""
-        rows, definition = self._rows[number], Database()
+        rows, definition = self._rows[database.definition.name], Database()
         definition.CopyFrom(database.definition)
-        self._exclude_indexes(definition, number)
+        self._exclude_indexes(definition)
         database_id = loader.add_database(definition)
-        self._databases[database_id] = number, database
+        self._databases[database_id] = database
         for cluster, cluster_rows in groupby(rows, key=lambda row: row.cluster):
             count = sum(1 for _ in cluster_rows)
             if cluster == DATABASE_PAGE:
@@ -327,7 +326,7 @@ class SnapshotLoad:
             else:
                 loader.load_records(database_id, cluster, self._decode_records(database_id, islice(segments, count)))
 
-    def _exclude_indexes(self, database: Database, database_number: int) -> None:
+    def _exclude_indexes(self, database: Database) -> None:
         """Remove the excluded indexes from a definition, and from the rows that the restored store must have."""
         prefix = f"{database.name}/"
         names = {name.removeprefix(prefix) for name in self._exclusions.indexes if name.startswith(prefix)}
@@ -337,49 +336,49 @@ class SnapshotLoad:
             database.indexes.remove(index)
         index_ids = {index.id for index in database.indexes}
         definition_rows = [
-            SegmentRow(database_number, DATABASE_PAGE, 0, segment, compute_digest(raw), 0, 0, 0, 0, 0, 0)
+            SegmentRow(0, DATABASE_PAGE, 0, segment, compute_digest(raw), 0, 0, 0, 0, 0, 0)
             for segment, (raw, _) in enumerate(encode_database_segments(database))
         ]
-        self._rows[database_number] = definition_rows + [
+        self._rows[database.name] = definition_rows + [
             row
-            for row in self._rows[database_number]
+            for row in self._rows[database.name]
             if row.cluster != DATABASE_PAGE or row.page >> OWNER_PAGE_BITS in index_ids
         ]
 
-    def _add_exclusion_hint(self, damage: DamagedObject, database_number: int) -> DamagedObject:
-        """Return an error from the load of a database, with the option that leaves out the affected databases."""
-        affected = {database_number}
-        for pack, pack_digest in enumerate(self._table.packs):
-            name = self._point.repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
-            if name == damage.fields["object"]:
-                # The pack may have damaged segments of later databases, too.
-                affected = self._find_damaged_databases(pack) or affected
-        names = [self._table.databases[database_number].name for database_number in sorted(affected)]
-        detail = (
-            f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
-            f"Add `{_format_exclusion_options(names)}` to restore the other databases"
-        )
-        return type(damage)(**{**damage.fields, "detail": detail})
+    @contextmanager
+    def _add_exclusion_hint(self, name: str) -> Iterator[None]:
+        """Add to an error from the load of a database the option that leaves out the affected databases."""
+        try:
+            yield
+        except (DamagedObject, ChangesDoNotFit) as damage:
+            names = [name]
+            for pack, pack_digest in enumerate(self.point.table.packs):
+                stored_name = self.point.repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
+                if stored_name == damage.fields.get("object"):
+                    # The pack may have damaged segments of later databases, too.
+                    names = [other for other in self._names if self._has_damage(other, pack)] or names
+            detail = (
+                f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
+                f"Add `{_format_exclusion_options(names)}` to restore the other databases"
+            )
+            raise type(damage)(**{**damage.fields, "detail": detail}) from damage
 
-    def _find_damaged_databases(self, pack: int) -> set[int]:
-        """Return the numbers of the databases that have a damaged segment in a pack."""
-        damaged: set[int] = set()
-        for number in self._rows:
-            rows = self._point.list_rows(self._table.databases[number].name)
-            try:
-                for _ in self._point.read_segments(row for row in rows if row.pack == pack):
-                    pass  # a segment is checked when it is read
-            except DamagedObject:
-                damaged.add(number)
-        return damaged
+    def _has_damage(self, name: str, pack: int) -> bool:
+        """Return whether a database has a damaged segment in a pack."""
+        try:
+            for _ in self.point.read_segments(row for row in self.point.list_rows(name) if row.pack == pack):
+                pass  # a segment is checked when it is read
+        except DamagedObject:
+            return True
+        return False
 
     def _decode_records(self, database_id: int, segments: Iterable[Segment]) -> Iterator[StoredRecords]:
         last_key = b""
         for segment in segments:
-            records = self._point.decode_records(segment, keys.CLUSTER.pack(database_id, segment.row.cluster))
+            records = self.point.decode_records(segment, keys.CLUSTER.pack(database_id, segment.row.cluster))
             if records[0][0] <= last_key:
                 detail = "its records belong before those of an earlier segment"
-                raise self._point.build_segment_error(segment.row, detail)
+                raise self.point.build_segment_error(segment.row, detail)
             last_key = records[-1][0]
             yield records
             self.progress.records += len(records)
@@ -387,9 +386,8 @@ class SnapshotLoad:
 
     def _report_loaded_segments(self, segment_count: int) -> None:
         self.progress.pages_done += segment_count
-        self.progress.bytes_read = self._point.bytes_read
-        if self._on_progress is not None:
-            self._on_progress(self.progress)
+        self.progress.bytes_read = self.point.bytes_read
+        self.report_progress()
 
 
 class RecordLoader(Protocol):
@@ -443,6 +441,7 @@ def restore_cluster(
     progress: Callable[[RestoreProgress], None] | None = None,
     *,
     exclusions: RestoreExclusions | None = None,
+    until: ChangePosition | None = None,
 ) -> RestoreReport:
     """Create a new cluster in `directory`: `node-<id>` for each member, and last the file that `quiesce up` reads.
 
@@ -459,7 +458,7 @@ def restore_cluster(
     with lock_cluster_directory(directory):
         _prepare_directory(directory)
         try:
-            report = _restore_nodes(directory, repository, snapshot_id, new_cluster, progress, exclusions)
+            report = _restore_nodes(directory, repository, snapshot_id, new_cluster, progress, exclusions, until)
             write_layout(directory, new_cluster)
             (directory / _UNFINISHED_MARKER).unlink()
             sync_directory(directory)
@@ -480,6 +479,7 @@ def _restore_nodes(
     new_cluster: ClusterLayout,
     progress: Callable[[RestoreProgress], None] | None,
     exclusions: RestoreExclusions | None,
+    until: ChangePosition | None,
 ) -> RestoreReport:
     members, (first, *others) = new_cluster.members, sorted(new_cluster.members)
     first_node_data = DataDirectory(directory / f"node-{first}")
@@ -494,6 +494,7 @@ def _restore_nodes(
         exclusions=exclusions,
         cluster_name=new_cluster.cluster_name,
         with_users=True,
+        until=until,
     )
     identity = require_identity(first_node_data.path)
     report_progress = progress or (lambda _: None)

@@ -227,15 +227,20 @@ def compute_store_content_id(
     progress: Callable[[SnapshotCounts], None] = lambda _: None,
     database_names: tuple[str, ...] = (),
 ) -> str:
-    """Return the content id that a snapshot of the named databases, or of all, would have at the highest level.
+    """Return the content id of the result of `compute_store_table`."""
+    return compute_table_content_id(compute_store_table(source, progress, database_names))
+
+
+def compute_store_table(
+    source: SnapshotSource, progress: Callable[[SnapshotCounts], None], database_names: tuple[str, ...] = ()
+) -> PageTable:
+    """Return the digests that a snapshot of the named databases, or of all, would have at the highest level.
 
     The level of the store does not count: a restored store begins at the lowest level, whatever its snapshot had.
     """
     walk = CheckpointWalk(source, None, Throttle(0), progress)
     walk.full_state = True
-    return compute_table_content_id(
-        _build_digest_table(walk, select_databases(source.list_databases(), database_names))
-    )
+    return _build_digest_table(walk, select_databases(source.list_databases(), database_names))
 
 
 def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> PageTable:

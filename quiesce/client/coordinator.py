@@ -33,6 +33,9 @@ from quiesce.errors import (
 )
 from quiesce.limits import MESSAGE_BYTES, WINDOW_BYTES
 from quiesce.records import arguments
+from quiesce.records.changes import ChangePosition
+from quiesce.records.recovery_target import to_target
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 from quiesce.v1 import (
     backup_pb2,
@@ -408,16 +411,19 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the snapshots")
         return [snapshot for page in pages for snapshot in page.snapshots]
 
-    async def get(self, snapshot_id: str, *, repository: str = "", cluster_id: str = "") -> SnapshotDetails:
+    async def get(
+        self, snapshot_id: str, *, repository: str = "", cluster_id: str = "", at: RecoveryTarget | str | None = None
+    ) -> SnapshotDetails:
         """Return one snapshot with its manifest.
 
         Args:
             snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
             repository: the repository; empty: the coordinator's default.
             cluster_id: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
+            at: return the snapshot from which this target is restored, with `point`. A text is as for `--at`.
 
         Raises:
-            UnknownSnapshot: there is no such snapshot.
+            UnknownSnapshot, OutsideRecoveryWindow: there is no such snapshot, or no such target.
             SeveralClusters: `latest` is ambiguous, because the repository has snapshots of several histories.
         """
         request = arguments.build_message(
@@ -426,6 +432,7 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
             snapshot_id=snapshot_id,
             cluster_id=cluster_id,
             max_response_bytes=MESSAGE_BYTES,
+            at=to_target(at),
         )
         return await self._call_with_failover(lambda stub: stub.Get, request, "showing the snapshot")
 
@@ -444,13 +451,15 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         repository: str = "",
         exclusions: RestoreExclusions | None = None,
         staging: bool = False,
+        until: ChangePosition | None = None,
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into nodes that were started for a restore. They form a new cluster.
 
         `members` contains the address of each node by its id. `exclusions` names what to leave out. With `staging`,
         the users are left out, and nodes that trust a certificate authority of the snapshot's cluster are refused.
+        With `until`, the archived changes up to this position are restored, too: `get` finds it for a time.
         """
-        request = _build_restore_request(snapshot_id, members, repository, exclusions, staging=staging)
+        request = _build_restore_request(snapshot_id, members, repository, exclusions, until, staging=staging)
         return self._stream_with_failover(
             lambda stub: stub.Restore, request, "the restore", idempotency=Idempotency.NOT_IDEMPOTENT
         )
@@ -463,9 +472,10 @@ class AsyncSnapshots(AsyncCoordinatorClient["snapshot_pb2_grpc.SnapshotsAsyncStu
         repository: str = "",
         exclusions: RestoreExclusions | None = None,
         staging: bool = False,
+        until: ChangePosition | None = None,
     ) -> RestorePlan:
         """Make the checks of `restore` that read no records, and return its plan. This changes nothing."""
-        request = _build_restore_request(snapshot_id, members, repository, exclusions, staging=staging)
+        request = _build_restore_request(snapshot_id, members, repository, exclusions, until, staging=staging)
         return await self._call_with_failover(
             lambda stub: stub.PlanRestore, request, "planning the restore", idempotency=Idempotency.IDEMPOTENT
         )
@@ -841,6 +851,7 @@ def _build_restore_request(
     members: Mapping[int, str],
     repository: str,
     exclusions: RestoreExclusions | None,
+    until: ChangePosition | None,
     *,
     staging: bool,
 ) -> snapshot_pb2.RestoreSnapshotRequest:
@@ -855,4 +866,5 @@ def _build_restore_request(
         ],
         exclusions=exclusions,
         staging=staging,
+        until=until and until.to_message(),
     )

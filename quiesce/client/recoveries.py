@@ -12,6 +12,8 @@ from quiesce.client.calls import Idempotency
 from quiesce.client.coordinator import AsyncCoordinatorClient, FileUpload, open_for_upload
 from quiesce.records import RID, arguments
 from quiesce.v1 import recovery_pb2_grpc
+from quiesce.records.recovery_target import to_target
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
     RECOVERY_STATE_RUNNING,
@@ -42,6 +44,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
         *,
         repository: str = "",
         cluster_id: str = "",
+        at: RecoveryTarget | str | None = None,
         upload_id: str = "",
         expected_cluster_id: str = "",
         target: str = "",
@@ -63,6 +66,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot; empty: the coordinator's default.
             cluster_id: the name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
+            at: recover the state at this target, with archived changes. A text is as for `--at`.
             upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
             expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
             target: the name of the database in the cluster; empty: the same name.
@@ -88,6 +92,7 @@ class AsyncRecoveries(AsyncCoordinatorClient["recovery_pb2_grpc.RecoveriesAsyncS
             database=database,
             repository=repository,
             cluster_id=cluster_id,
+            at=to_target(at),
             upload_id=upload_id,
             expected_cluster_id=expected_cluster_id,
             target=target,

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.client.connections import Request, Response
 from quiesce.client.coordinator import AsyncCoordinatorClient
-from quiesce.errors import AnswerTooLarge, DeadlineExceeded, NoAnswer, QuiesceError
+from quiesce.errors import AnswerTooLarge, DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.point_database import PageSummary
+from quiesce.records.recovery_target import to_target
 from quiesce.v1 import record_pb2, snapshot_records_pb2_grpc
 from quiesce.v1 import snapshot_records_pb2 as messages
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
     from quiesce.v1.database_pb2 import Database
+    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
     from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsAsyncStub
 
 _OPERATION = "reading the snapshot"
@@ -54,7 +56,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
         return [snapshot for page in pages for snapshot in page.snapshots]
 
     async def open(
-        self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = ""
+        self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = "", at: RecoveryTarget | str | None = None
     ) -> AsyncServedDatabase:
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
@@ -63,8 +65,10 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
             cluster_id: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
+            at: with `latest`, the database as it was at this target. A text is as for `--at`: "10 minutes ago".
 
         Raises:
+            OutsideRecoveryWindow: the archive does not have the target.
             UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
             NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
         """
@@ -75,6 +79,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             database=arguments.check_database_name(database),
             cluster_id=cluster_id,
             max_response_bytes=MESSAGE_BYTES,
+            at=to_target(at),
         )
         return AsyncServedDatabase(self, repository, await self._call(lambda stub: stub.Open, request))
 
@@ -96,6 +101,7 @@ class AsyncServedDatabase:
 
     Attributes:
         snapshot: the id, the log position with its time, and the cluster of the snapshot.
+        point: the position and the time that `at` means; None without `at`.
         definition: the schema, with the numbers of records.
         manifest: the snapshot's manifest, reduced to this database.
         from_encrypted_repository: whether the snapshot is stored with encryption.
@@ -105,6 +111,7 @@ class AsyncServedDatabase:
         self, client: AsyncSnapshotRecords, repository: str, response: messages.OpenSnapshotDatabaseResponse
     ) -> None:
         self.snapshot = response.snapshot
+        self.point = response.point if response.HasField("point") else None
         self.definition = response.database
         self.manifest = response.manifest
         self.from_encrypted_repository = response.from_encrypted_repository
@@ -137,6 +144,8 @@ class AsyncServedDatabase:
         addressed: Any = request
         addressed.repository, addressed.snapshot_id = self._repository, self.snapshot.id
         addressed.database, addressed.max_response_bytes = self.definition.name, MESSAGE_BYTES
+        if self.point is not None:
+            addressed.until.CopyFrom(self.point.position)
         return await self._client._call(select_method, request)  # noqa: SLF001  one library
 
 
@@ -145,6 +154,7 @@ class ServedDatabase:
 
     def __init__(self, database: AsyncServedDatabase, loop: CoroutineRunner) -> None:
         self.snapshot = database.snapshot
+        self.point = database.point
         self.definition: Database = database.definition
         self.manifest = database.manifest
         self.from_encrypted_repository = database.from_encrypted_repository
@@ -218,6 +228,8 @@ class ServedDatabase:
 
     def read_segments(self) -> Iterator[messages.SnapshotSegment]:
         """Yield everything that the snapshot has of this database, as it is stored, in the order of the page table."""
+        if self.point is not None:
+            raise InvalidRequest(detail="only a snapshot has stored segments, so open it without `at`")
         done = 0
         while True:
             response = self._call(lambda stub: stub.ReadSegments, messages.ReadSnapshotSegmentsRequest(skip=done))

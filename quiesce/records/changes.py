@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from quiesce.errors import InvalidRequest
 from quiesce.v1 import change_pb2
@@ -41,6 +41,11 @@ class ChangePosition(NamedTuple):
     def from_message(cls, message: change_pb2.ChangePosition) -> ChangePosition:
         """Return the position in a message."""
         return cls(message.index, message.number)
+
+    @classmethod
+    def from_until(cls, request: Any) -> ChangePosition | None:
+        """Return the position in the field `until` of a request; None if it is not set."""
+        return cls.from_message(request.until) if request.HasField("until") else None
 
     def to_message(self) -> change_pb2.ChangePosition:
         """Return the position as a message."""

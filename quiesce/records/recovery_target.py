@@ -36,6 +36,11 @@ def parse_target(text: str) -> RecoveryTarget:
         raise InvalidRequest(detail=f"{error}. A log position such as 1234.5 and `{END}` are also valid") from None
 
 
+def to_target(at: RecoveryTarget | str | None) -> RecoveryTarget | None:
+    """Return the target in an argument of the client library. Raises InvalidRequest."""
+    return parse_target(at) if isinstance(at, str) else at
+
+
 def parse_statement_target(text: str) -> RecoveryTarget:
     """Return the target before the statement with this id. Raises InvalidRequest."""
     return RecoveryTarget(before_statement=parse_statement_id(text.strip()))
@@ -76,10 +81,10 @@ def _parse_timestamp(text: str) -> datetime | None:
 
 
 def format_target(target: RecoveryTarget) -> str:
-    """Return a target for a sentence that does not know the reader's zone, such as `log position 1234.5`."""
+    """Return a target for a sentence, such as `log position 1234.5`."""
     match target.WhichOneof("kind"):
         case "time_ms":
-            return format_exact_time(target.time_ms, UTC)
+            return format_exact_time(target.time_ms)
         case "position":
             return f"log position {ChangePosition.from_message(target.position)}"
         case "before_statement":

@@ -53,11 +53,11 @@ from quiesce_core.recovery.hidden import (
     format_replaced_name,
     get_target,
 )
-from quiesce_core.repository.recovery_point import STORED_HEADER, RecoveryPoint
+from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.history import Lineage
-from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, replace_versions
+from quiesce_core.snapshot.pages import FULL_STATE_LEVEL, STORED_HEADER, replace_versions
 
 # After `replace`, all records get one random version from this range: see docs/decisions/0115.
 _NEW_VERSIONS = range(1 << 28, 1 << 29)

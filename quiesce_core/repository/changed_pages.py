@@ -10,6 +10,7 @@ import contextlib
 import tempfile
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -80,6 +81,8 @@ class ChangedPages:
         self._file = file
         self._buffered: dict[int, PageChanges] = {}
         self._last_chunks: dict[int, Extent] = {}
+        # By page: the size of its changes in the file. It includes values that later changes have replaced.
+        self.spilled_bytes: Counter[int] = Counter()
 
     def add(self, change: ClusterChange) -> int:
         """Note the records of a change. Return the bytes of memory that they take."""
@@ -96,7 +99,9 @@ class ChangedPages:
         """Move the records from memory to the file."""
         while self._buffered:
             page, changes = self._buffered.popitem()
-            if max(map(len, changes.values())) > _MAX_INLINE_BYTES:
+            sizes = list(map(len, changes.values()))
+            self.spilled_bytes[page] += sum(sizes)
+            if max(sizes) > _MAX_INLINE_BYTES:
                 for position, value in changes.items():
                     if isinstance(value, bytes) and len(value) > _MAX_INLINE_BYTES:
                         changes[position] = self._file.append(value)

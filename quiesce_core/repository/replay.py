@@ -41,6 +41,7 @@ _OWNERS_PER_CHUNK = 10_000
 class ReplayedDatabase:
     """A database after the changes. The dicts are by record cluster."""
 
+    file: SpillFile
     id: int
     name: str
     # Its name in the snapshot. Empty: it was created later.
@@ -59,13 +60,16 @@ class ReplayedDatabase:
     buffered_owners: dict[int, dict[bytes, tuple[int, int] | None]] = field(default_factory=dict)
     spilled_owners: dict[int, list[Extent]] = field(default_factory=dict)
 
+    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
+        """Yield the changed owners of the keys of a DICTIONARY index. A later list overrides the earlier ones."""
+        return (_OWNERS.decode(self.file.read(extent)) for extent in self.spilled_owners.get(index_id, ()))
+
 
 class ChangeReplay:
-    """Takes the changes after a snapshot in their order. Call `finish` after the last one.
+    """Takes the changes after a snapshot in their order, between `begin` and `finish`.
 
     Args:
         snapshot: a snapshot of all databases.
-        table: its page table.
         directory: gets a temporary file for the changed records. None: the default directory for such files.
 
     Raises:
@@ -73,17 +77,21 @@ class ChangeReplay:
         DiskFailed: the temporary file cannot be written.
     """
 
-    def __init__(self, snapshot: Manifest, table: PageTable, directory: Path | None) -> None:
+    def __init__(self, snapshot: Manifest, directory: Path | None) -> None:
         self._snapshot = snapshot
         self.file = SpillFile(directory)
-        by_name = {entry.name: ReplayedDatabase(entry.id, entry.name, entry.name) for entry in table.databases}
-        for (name, cluster), tally in tally_table(table).items():
-            by_name[name].tallies[cluster] = tally
         # By id, because a publication changes names.
-        self.databases = {database.id: database for database in by_name.values()}
+        self.databases: dict[int, ReplayedDatabase] = {}
         self._next_database = snapshot.source.next_database if snapshot.source else 0
         self._time_ms = snapshot.log_position.time_ms
         self._buffered_bytes = 0
+
+    def begin(self, table: PageTable) -> None:
+        """Note the databases in the page table of the snapshot."""
+        by_name = {entry.name: ReplayedDatabase(self.file, entry.id, entry.name, entry.name) for entry in table.databases}
+        for (name, cluster), tally in tally_table(table).items():
+            by_name[name].tallies[cluster] = tally
+        self.databases = {database.id: database for database in by_name.values()}
 
     def apply(self, change: Change) -> None:
         """Note the effects of the next change."""
@@ -113,7 +121,7 @@ class ChangeReplay:
             problem = "exists already" if schema.created else "does not exist"
             raise self._build_error(change, f"is of database `{change.database}`, which {problem}")
         if schema.created:
-            self.databases[change.database_id] = ReplayedDatabase(change.database_id, change.database, "")
+            self.databases[change.database_id] = ReplayedDatabase(self.file, change.database_id, change.database, "")
             self._next_database = max(self._next_database, change.database_id + 1)
         if schema.dropped:
             return self.databases.pop(change.database_id)
@@ -179,7 +187,3 @@ class ChangeReplay:
             return [index for index in named if index.database == database.name]
         indexes = (index for index in database.definition.indexes if index.HasField("build"))
         return [UnbuiltIndex(database.name, index.name, bool(index.build.failure)) for index in indexes]
-
-    def read_key_owners(self, database: ReplayedDatabase, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the changed owners of the keys of a DICTIONARY index. A later list overrides the earlier ones."""
-        return (_OWNERS.decode(self.file.read(extent)) for extent in database.spilled_owners.get(index_id, ()))

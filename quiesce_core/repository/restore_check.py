@@ -1,10 +1,11 @@
-"""The checks before a restore, which are also its dry run. They write nothing, and read no records."""
+"""The checks before a restore, which are also its dry run. They change nothing, and read no pages."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -13,14 +14,19 @@ from quiesce_core.repository.users import read_user_table
 from quiesce_core.snapshot.manifest import Manifest
 
 
-def check_restorable(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> None:
-    """Check the exclusions and the tables of a snapshot, and that the packs which a restore needs exist.
+def check_restorable(
+    repository: Repository, manifest: Manifest, exclusions: RestoreExclusions, until: ChangePosition | None = None
+) -> Manifest:
+    """Check the exclusions and the tables of a snapshot, that the packs which a restore needs exist, and the changes.
+
+    Return `RecoveryPoint.manifest`.
 
     Raises:
         InvalidRequest: an exclusion is not in the snapshot.
         DamagedObject: a table is damaged, or a pack is missing or has a wrong length.
+        The errors of `RecoveryPoint`.
     """
-    point = RecoveryPoint(repository, manifest)
+    point = RecoveryPoint(repository, manifest, until=until)
     table = point.table
     check_exclusions(point, exclusions)
     read_restored_accounts(repository, manifest, exclusions)
@@ -31,6 +37,7 @@ def check_restorable(repository: Repository, manifest: Manifest, exclusions: Res
     )
     if name := find_missing_object(repository, needed, repository.list_pack_sizes()):
         raise repository.build_damage_error(name, "it is missing, or has a wrong length")
+    return point.manifest
 
 
 def check_exclusions(point: RecoveryPoint, exclusions: RestoreExclusions) -> None:

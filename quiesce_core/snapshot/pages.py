@@ -270,6 +270,11 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         """The key by which rows are sorted."""
         return (self.database, self.cluster, self.page, self.segment)
 
+    @property
+    def has_key_owners(self) -> bool:
+        """Whether the segment is an owner page."""
+        return self.cluster == DATABASE_PAGE and self.page > 0
+
 
 class PageTable(msgspec.Struct, frozen=True, array_like=True):
     """Databases ordered by name, the digests of the packs, and one row per segment, ordered by place."""

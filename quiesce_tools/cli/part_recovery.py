@@ -8,6 +8,7 @@ import click
 
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
+from quiesce.records.recovery_target import format_point
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_PUT_BACK,
@@ -117,10 +118,15 @@ def changes_anything(part: PartReport) -> bool:
     return any((part.put_back, part.overwritten, part.relinked, part.created_class_count))
 
 
+def format_source(request: RecoverRequest) -> str:
+    """Return where the records of a recovery come from, such as `from snapshot ID`."""
+    return f"from {format_point(request.point)}" if request.HasField("point") else f"from snapshot {request.snapshot_id}"
+
+
 def describe_part(recovery: Recovery) -> str:
     """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
     request, part = recovery.request, recovery.report.part
-    source = f"`{recovery.report.database}` from snapshot {request.snapshot_id}"
+    source = f"`{recovery.report.database}` {format_source(request)}"
     if not part.selected and not changes_anything(part):
         return f"Nothing to recover in {source}: no record matches the selection."
     if not changes_anything(part):

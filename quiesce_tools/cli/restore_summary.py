@@ -6,9 +6,11 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
+from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.text import escape_to_single_line, format_amount, format_time
 from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan
-from quiesce_core.snapshot.manifest import DatabaseSummary, Manifest, UserTableSummary
+from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 
 
@@ -19,13 +21,17 @@ class RestoreOptions:
     exclusions: RestoreExclusions
     staging: bool
     dry_run: bool
+    target: RecoveryTarget | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreSummary:
     """The result of a restore, or of its dry run."""
 
+    snapshot: Manifest
+    # Describes the restored state. It differs from `snapshot` only after archived changes.
     manifest: Manifest
+    point: ResolvedTarget | None
     options: RestoreOptions
     plan: RestorePlan
 
@@ -34,7 +40,9 @@ class RestoreSummary:
         user_table = self._get_user_table()
         return {
             "snapshot_id": self.manifest.snapshot_id,
-            "content_id": self.manifest.content_id,
+            # A dry run merges no changes, and so does not know it.
+            "content_id": None if self.manifest.content_id == NO_DIGEST else self.manifest.content_id,
+            "point": self.point and point_to_json(self.point),
             "dry_run": self.options.dry_run,
             "staging": self.plan.staging,
             "records": self._count_records(),
@@ -49,7 +57,8 @@ class RestoreSummary:
     def format_headline(self) -> str:
         """Return the beginning of the first sentence, without a full stop."""
         action = "Dry run, nothing was written. Would restore" if self.options.dry_run else "Restored"
-        return f"{action} snapshot {self.manifest.snapshot_id}: {format_amount(self._count_records(), 'records')}"
+        source = format_point(self.point) if self.point else f"snapshot {self.snapshot.snapshot_id}"
+        return f"{action} {source}: {format_amount(self._count_records(), 'records')}"
 
     def format_lines(self) -> list[str]:
         """Return the lists of what comes back and what does not, and the warnings."""
@@ -108,6 +117,8 @@ class RestoreSummary:
                 f"users, with their passwords and tokens ({self._explain_missing_users()}). "
                 "Create new ones: quiesce users create --help"
             )
+        if self.point is not None:
+            texts.append(f"changes of users and policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
         return [
             *texts,
             *describe_omissions(self.manifest),
@@ -128,7 +139,7 @@ class RestoreSummary:
         if user_table is None or not user_table.user_count:
             return []
         warning = (
-            f"users are as they were at {format_time(self.manifest.log_position.time_ms)}. Later revocations are lost: "
+            f"users are as they were at {format_time(self.snapshot.log_position.time_ms)}. Later revocations are lost: "
             "revoked tokens, old passwords, and deleted or locked users work again. "
             "Check `quiesce users` and `quiesce tokens`."
         )

@@ -1,4 +1,4 @@
-"""Turns the snapshot that a user names into a database to read. The console and `quiesce diff` use it."""
+"""Turns the snapshot or the target that a user names into a database to read, for the console, diff and export."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from quiesce.records.changes import ChangePosition
+from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.text import format_rfc3339, format_time
 from quiesce_tools.cli.options import find_credentials, is_repository_address
 from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
@@ -41,26 +44,38 @@ class OpenedSnapshot:
     taken_ms: int
     cluster_id: str
     database_names: Sequence[str]
+    # The last log entry that the state has.
+    log_index: int
+    # What the target means. None: there is none.
+    point: ResolvedTarget | None = None
+
+    @property
+    def target(self) -> RecoveryTarget | None:
+        """What `open_snapshot` takes with `name` to open the same state again."""
+        return self.point and RecoveryTarget(position=self.point.position)
 
     def __str__(self) -> str:
+        if self.point is not None:
+            return format_point(self.point)
         return f"snapshot {self.name} of {format_time(self.taken_ms)}"
 
     def to_json(self) -> dict[str, Any]:
         """Return what identifies the snapshot, for programs."""
-        return {"snapshot": self.name, "taken": format_rfc3339(self.taken_ms), "cluster_id": self.cluster_id}
+        json_form = {"snapshot": self.name, "taken": format_rfc3339(self.taken_ms), "cluster_id": self.cluster_id}
+        return json_form | ({"point": point_to_json(self.point)} if self.point else {})
 
 
 @contextmanager
-def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Iterator[OpenedSnapshot]:
+def open_snapshot(source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None) -> Iterator[OpenedSnapshot]:
     """Open a database of a snapshot, which is given by its id, as `latest`, or as the path of a snapshot file.
 
     With the address of a repository, this process reads it, and pins the snapshot if it may write there. Otherwise the
-    coordinator serves the records.
+    coordinator serves the records. With a target, the archived changes up to it are laid over the snapshot.
 
     Raises:
         UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
         NotAllowed, RepositoryUnusable, DamagedObject: it cannot be read.
-        The errors of `open_snapshot_file`.
+        The errors of `open_snapshot_file` and `resolve_target`.
     """
     if is_snapshot_file(snapshot):
         point = open_user_file(Path(snapshot), source.passphrase_file, check_packs=False)
@@ -70,29 +85,32 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str) -> Ite
         from quiesce.client import SnapshotRecords
 
         with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-            served = records.open(snapshot, database, repository=source.repository, cluster_id=source.cluster_id)
+            served = records.open(snapshot, database, repository=source.repository, cluster_id=source.cluster_id, at=target)
             summary = served.snapshot
             yield OpenedSnapshot(
-                served, summary.id, summary.log_position.time_ms, summary.cluster_id, summary.databases
+                served, summary.id, summary.log_position.time_ms, summary.cluster_id, summary.databases, summary.log_position.index, served.point
             )
         return
     # Imported here, because a console on a cluster must start quickly.
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.recovery_point import RecoveryPoint
     from quiesce_core.repository.removal import pin_while_reading
+    from quiesce_core.repository.targets import resolve_target
 
     repository = open_repository(source.repository)
-    manifest = repository.find_snapshot(snapshot, source.cluster_id)
+    resolved = target and resolve_target(repository, target, snapshot_id=snapshot, cluster_id=source.cluster_id, database=database)
+    manifest = repository.find_snapshot(resolved.snapshot_id if resolved else snapshot, source.cluster_id)
     pin_errors: list[QuiesceError] = []
     with pin_while_reading(
         repository, manifest.snapshot_id, "its records are being read", on_pin_failure=pin_errors.append
     ):
-        point = RecoveryPoint(repository, manifest, is_pinned=not pin_errors)
-        yield _open_database(point, manifest.snapshot_id, database)
+        until = resolved and ChangePosition.from_message(resolved.position)
+        point = RecoveryPoint(repository, manifest, until=until, is_pinned=not pin_errors)
+        yield _open_database(point, manifest.snapshot_id, database, resolved)
 
 
-def _open_database(point: RecoveryPoint, snapshot: str, database: str) -> OpenedSnapshot:
+def _open_database(point: RecoveryPoint, snapshot: str, database: str, resolved: ResolvedTarget | None = None) -> OpenedSnapshot:
     manifest = point.manifest
     names = [summary.name for summary in manifest.databases]
-    taken_ms = manifest.log_position.time_ms
-    return OpenedSnapshot(point.open_database(database), snapshot, taken_ms, manifest.cluster_id, names)
+    position = manifest.log_position
+    return OpenedSnapshot(point.open_database(database), snapshot, position.time_ms, manifest.cluster_id, names, position.index, resolved)

@@ -27,13 +27,15 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, pass_output, truncate_cell
 from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80
 
 
 @click.command(name="diff")
-@click.argument("snapshot", shell_complete=complete_snapshots)
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
 @click.argument("other", required=False, shell_complete=complete_snapshots)
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
@@ -43,6 +45,7 @@ _MAX_VALUE_WIDTH = 80
 )
 @click.option("--records", is_flag=True, help="List each record that differs.")
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
+@add_target_options
 @add_source_options
 @add_cluster_id_option
 @add_passphrase_option
@@ -50,8 +53,9 @@ _MAX_VALUE_WIDTH = 80
 @pass_output
 def run_diff(
     output: Output,
-    snapshot: str,
+    snapshot: str | None,
     other: str | None,
+    targets: list[RecoveryTarget],
     database: str,
     classes: tuple[str, ...],
     records: bool,
@@ -62,20 +66,30 @@ def run_diff(
     passphrase_file: Path | None,
     cluster: str | None,
 ) -> None:
-    """Show what has changed in a database since a snapshot.
+    """Show what has changed in a database since a snapshot or a time.
 
     $ quiesce diff latest --database shop
 
     SNAPSHOT is an id, `latest`, or a file. It is compared with the snapshot OTHER, or else with the database as it is
     now. Records are paired by id. A record that differs only in its version is equal.
 
+    --at and --before stand for SNAPSHOT, or else for OTHER.
+
     The exit code is 0 if nothing differs, and 11 otherwise.
     """
     source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
+    sides = [choose_source(name, []) for name in (snapshot, other) if name is not None]
+    sides += (choose_source(None, [target]) for target in targets)
+    if not 1 <= len(sides) <= 2:
+        raise click.UsageError("Give one or two states to compare: SNAPSHOT, --at or --before.")
     with ExitStack() as stack:
-        before = stack.enter_context(open_snapshot(source, snapshot, database))
-        if other is not None:
-            after = stack.enter_context(open_snapshot(source, before.name if other == snapshot else other, database))
+        before = stack.enter_context(open_snapshot(source, sides[0][0], database, sides[0][1]))
+        print_point(output, before.point)
+        if len(sides) == 2:
+            # `latest` and `end` may mean something else by now.
+            name, target = (before.name, before.target) if sides[0] == sides[1] else sides[1]
+            after = stack.enter_context(open_snapshot(source, name, database, target))
+            print_point(output, after.point)
             diff = DatabaseDiff.between_points(before.database, after.database, classes)
             after_text, after_json, after_cluster_id = str(after), after.to_json(), after.cluster_id
         else:

@@ -25,7 +25,7 @@ from quiesce_core.orientdb import (
     export_database,
     parse_export_options,
 )
-from quiesce_core.orientdb.exporter import ExportClient
+from quiesce_core.orientdb.exporter import ExportClient, PointExportClient
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.recovery_point import RecoveryPoint
@@ -33,14 +33,17 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
-    NAMED_REPOSITORY,
     add_cluster_id_option,
+    add_source_options,
     cluster_option,
     find_credentials,
     require_repository_address,
     skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
+from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
@@ -58,15 +61,9 @@ _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
 )  # fmt: skip
 @click.option("--plain", is_flag=True, help="Do not compress.")
 @click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
-@click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`. Needs --repository.")
-@click.option(
-    "--repository",
-    type=NAMED_REPOSITORY,
-    is_eager=True,
-    callback=skip_address_resolution,
-    metavar="ADDRESS",
-    help="Repository of the snapshot. No cluster is needed.",
-)
+@click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
+@add_target_options
+@add_source_options
 @add_cluster_id_option
 @cluster_option
 @pass_output
@@ -79,7 +76,9 @@ def run_export(
     cluster: str,
     plain: bool,
     snapshot: str | None,
-    repository: str | None,
+    targets: list[RecoveryTarget],
+    repository: str,
+    coordinator: str,
     cluster_id: str,
     **flag_values: Any,
 ) -> None:
@@ -90,10 +89,9 @@ def run_export(
     The file contains the database NAME as it was at one moment. Writes continue during the export. The default FILE is
     NAME.json.gz. If FILE is `-`, the export goes to standard output.
     """
-    if (snapshot is None) is not (repository is None):
-        raise click.UsageError("--snapshot and --repository belong together.")
-    if cluster_id and snapshot is None:
-        raise click.UsageError("--cluster-id needs --snapshot.")
+    snapshot, at = choose_source(snapshot, targets) if targets else (snapshot, None)
+    if snapshot is None and (repository or cluster_id):
+        raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
     options = build_export_options(**flag_values)
     target: Path | int = build_export_path(file, name, gzip=not plain)
     if file == "-":
@@ -108,32 +106,24 @@ def run_export(
     with ExitStack() as stack:
         printer = ExportProgressPrinter(output, stack, file or str(target), options)
 
-        async def export_from_source() -> ExportReport:
-            async with _open_export_source(cluster, snapshot, repository, cluster_id) as source:
-                return await export_database(
-                    source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=printer
-                )
+        async def export_from(source: ExportClient) -> ExportReport:
+            return await export_database(
+                source, name, target, options=options, gzip=not plain, overwrite=overwrite, progress=printer
+            )
 
-        report = run_coroutine(export_from_source())
+        async def export_from_cluster() -> ExportReport:
+            async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
+                return await export_from(client)
+
+        if snapshot is None:
+            report = run_coroutine(export_from_cluster())
+        else:
+            source = SnapshotLocation(repository, coordinator, cluster_id)
+            opened = stack.enter_context(open_snapshot(source, snapshot, name, at))
+            print_point(output, opened.point)
+            report = run_coroutine(export_from(PointExportClient(opened.database, opened.log_index)))
     output.print_message("Export of database completed.")
     _print_export_report(output, report)
-
-
-@asynccontextmanager
-async def _open_export_source(
-    cluster: str, snapshot: str | None, repository: str | None, cluster_id: str
-) -> AsyncIterator[ExportClient]:
-    """Return what the export reads: the cluster, or a snapshot, which is not removed meanwhile."""
-    if snapshot is None or repository is None:
-        async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-            yield client
-        return
-    opened_repository = open_repository(require_repository_address(repository))
-    manifest = opened_repository.find_snapshot(snapshot, cluster_id)
-    with pin_while_reading(
-        opened_repository, manifest.snapshot_id, "it is being exported", on_pin_failure=lambda _: None
-    ):
-        yield RecoveryPoint(opened_repository, manifest)
 
 
 def build_export_options(

@@ -39,12 +39,16 @@ from quiesce_tools.cli.part_recovery import (
     describe_part,
     format_planned_record,
     format_selection,
+    format_source,
     parse_part_options,
     part_to_json,
     planned_record_to_json,
     selection_to_json,
 )
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
+from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.json_forms import fields_to_json
 
 # The changes of a part that are shown before the question.
@@ -52,12 +56,13 @@ _PREVIEWED_CHANGES = 10
 
 
 @click.command(name="recover", cls=MutatingCommand)
-@click.argument("snapshot", shell_complete=complete_snapshots)
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
 )
 @click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
 @click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
+@add_target_options
 @add_part_options
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
 @add_cluster_id_option
@@ -67,7 +72,7 @@ _PREVIEWED_CHANGES = 10
 @add_yes_option
 @coordinator_option
 @pass_output
-def recover_snapshot(output: Output, /, snapshot: str, repository: str | None, **options: Any) -> None:
+def recover_snapshot(output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], repository: str | None, **options: Any) -> None:
     """Bring a database of a snapshot, or a part of one, into the running cluster.
 
     $ quiesce recover latest --database shop --as shop_yesterday
@@ -75,8 +80,9 @@ def recover_snapshot(output: Output, /, snapshot: str, repository: str | None, *
     SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
     their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
     """
+    snapshot, at = choose_source(snapshot, targets)
     source = Path(snapshot) if is_snapshot_file(snapshot) else snapshot
-    run_recovery(output, source, repository=repository or "", **parse_part_options(**options))
+    run_recovery(output, source, repository=repository or "", at=at, **parse_part_options(**options))
 
 
 def run_recovery(
@@ -100,6 +106,9 @@ def run_recovery(
         preview = _ChangePreview(output, change_limit)
         events = recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options)
         plan = _follow_events(output, events, preview.show_changes)
+        if plan.request.HasField("point"):
+            print_point(output, plan.request.point)
+            options["at"] = RecoveryTarget(position=plan.request.point.position)
         if plan.report.records and plan.report.HasField("part") and not preview.count:
             output.print_message("The records are not shown, because that needs the right `read`.")
         if dry_run:
@@ -219,7 +228,7 @@ def describe_result(recovery: Recovery) -> str:
 
 def _describe_source(recovery: Recovery) -> str:
     request, records = recovery.request, format_amount(recovery.report.records, "records")
-    return f"{records} of `{request.database}` from snapshot {request.snapshot_id}"
+    return f"{records} of `{request.database}` {format_source(request)}"
 
 
 def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
@@ -244,6 +253,7 @@ def format_recovery(recovery: Recovery) -> str:
             "Progress": f"{progress.done:,} of {format_amount(progress.total, 'records')}" if progress.total else "",
             "User": recovery.user,
             "Snapshot": request.snapshot_id,
+            "Recovery point": format_point(request.point) if request.HasField("point") else "",
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target}" if request.target else ""),
             "Part": format_selection(request.selection),
@@ -266,6 +276,8 @@ def recovery_to_json(recovery: Recovery) -> dict[str, Any]:
         # `target` is the cluster, in the results of all commands that change one.
         "as": request.target or request.database,
     }
+    if request.HasField("point"):
+        json_form["point"] = point_to_json(request.point)
     if recovery.HasField("progress"):
         json_form["progress"] = fields_to_json(recovery.progress, "step", "done", "total")
     if recovery.HasField("report"):

@@ -46,11 +46,16 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, is_snapshot_file, open_user_file
+from quiesce.records.changes import ChangePosition
+from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_tools.json_forms import protection_to_json
 
 if TYPE_CHECKING:
     from quiesce_core.repository import Repository
 
+_END = RecoveryTarget(end=True)
 _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
     "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
@@ -58,7 +63,8 @@ _LOGIN_CHECK_HINT = (
 
 
 @click.command("restore")
-@click.argument("snapshot_id", metavar="SNAPSHOT", shell_complete=complete_snapshots)
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@add_target_options
 @click.option(
     "--repository",
     type=NAMED_REPOSITORY,
@@ -130,7 +136,8 @@ _LOGIN_CHECK_HINT = (
 @pass_output
 def restore_snapshot(
     output: Output,
-    snapshot_id: str,
+    snapshot: str | None,
+    targets: list[RecoveryTarget],
     repository: str | None,
     as_of: str | None,
     cluster_id: str,
@@ -148,14 +155,15 @@ def restore_snapshot(
     dry_run: bool,
     passphrase_file: Path | None,
 ) -> None:
-    """Restore SNAPSHOT, or the `latest` one of all databases, into a new cluster.
+    """Restore SNAPSHOT, the `latest` one of all databases, or a time, into a new cluster.
 
-    $ quiesce restore latest
+    $ quiesce restore --at end
 
     The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
     directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
     `quiesce snapshots save`.
     """
+    snapshot_id, target = choose_source(snapshot, targets)
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
     from_file = repository is None and is_snapshot_file(snapshot_id)
@@ -170,7 +178,7 @@ def restore_snapshot(
     if any("/" not in index for index in excluded_indexes):
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
-    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run)
+    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=target)
     if from_file:
         # Open it first: a zip of OrientDB must get its own error, and no hint about options.
         point = open_user_file(Path(snapshot_id), passphrase_file, check_packs=data is not None)
@@ -179,13 +187,18 @@ def restore_snapshot(
                 "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
                 "an empty cluster, and recover each database into it: see `quiesce recover --help`."
             )
-        _restore_into_directories(output, point.repository, point.manifest, data, count, host, first_port, options)
+        _restore_into_directories(output, point.repository, point.manifest, None, data, count, host, first_port, options)
     elif data is not None and repository is not None:
         from quiesce_core.repository import open_repository
+        from quiesce_core.repository.targets import check_no_later_changes, resolve_target
 
         opened_repository = open_repository(require_repository_address(repository))
-        manifest = opened_repository.find_snapshot(snapshot_id, cluster_id)
-        _restore_into_directories(output, opened_repository, manifest, data, count, host, first_port, options)
+        resolved = target and resolve_target(opened_repository, target, snapshot_id=snapshot_id, cluster_id=cluster_id)
+        manifest = opened_repository.find_snapshot(resolved.snapshot_id if resolved else snapshot_id, cluster_id)
+        if target is None and snapshot_id == LATEST:
+            check_no_later_changes(manifest, resolve_target(opened_repository, _END, snapshot_id=manifest.snapshot_id))
+        print_point(output, resolved)
+        _restore_into_directories(output, opened_repository, manifest, resolved, data, count, host, first_port, options)
     else:
         _restore_into_waiting_nodes(
             output,
@@ -231,6 +244,7 @@ def _restore_into_directories(
     output: Output,
     repository: Repository,
     manifest: Manifest,
+    point: ResolvedTarget | None,
     data: Path,
     node_count: int,
     host: str,
@@ -258,9 +272,8 @@ def _restore_into_directories(
     exclusions = RestoreExclusions(users=options.staging)
     exclusions.MergeFrom(options.exclusions)
     plan = RestorePlan(with_users=manifest.user_table is not None and not exclusions.users, staging=options.staging)
-    summary = RestoreSummary(manifest, options, plan)
-    result_json = {
-        **summary.to_json(),
+    until = point and ChangePosition.from_message(point.position)
+    result_json: dict[str, Any] = {
         "cluster_name": layout.cluster_name,
         "data": str(data),
         "members": {str(node): address for node, address in layout.members.items()},
@@ -270,7 +283,7 @@ def _restore_into_directories(
     new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
     if options.dry_run:
         check_restore_directory(data)
-        check_restorable(repository, manifest, exclusions)
+        summary = RestoreSummary(manifest, check_restorable(repository, manifest, exclusions, until), point, options, plan)
         lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
     else:
         with ExitStack() as stack:
@@ -282,7 +295,9 @@ def _restore_into_directories(
                 layout,
                 lambda progress: show_restore_progress(bars, progress, node_count=node_count),
                 exclusions=exclusions,
+                until=until,
             )
+        summary = RestoreSummary(manifest, report.manifest, point, options, plan)
         new_id = require_identity(data / "node-1").cluster_id
         result_json |= {"cluster_id": new_id, "index": report.index, "term": report.term}
         lines = [
@@ -295,7 +310,7 @@ def _restore_into_directories(
         *summary.format_lines(),
         f"Protection of the repository: {format_protection(protection.encrypted, protection.lock_days)}.",
     ]
-    output.print_result(result_json, "\n".join(lines))
+    output.print_result(summary.to_json() | result_json, "\n".join(lines))
 
 
 def _restore_into_waiting_nodes(
@@ -308,16 +323,26 @@ def _restore_into_waiting_nodes(
     options: RestoreOptions,
 ) -> None:
     from quiesce.client import Snapshots
+    from quiesce_core.repository.targets import check_no_later_changes
 
     # For `latest`, a new coordinator first reads every manifest in the bucket.
     with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         try:
-            details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id)
+            details = snapshots.get(snapshot_id, repository=repository, cluster_id=cluster_id, at=options.target)
         except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
             output.print_message(_LOGIN_CHECK_HINT)
             raise
         manifest, plan = decode_manifest(details.manifest), RestorePlan()
+        point = details.point if details.HasField("point") else None
+        if options.target is not None and point is None:
+            raise InvalidRequest(detail="the coordinator is too old for --at and --before. Upgrade it")
+        if options.target is None and snapshot_id == LATEST:
+            check_no_later_changes(manifest, snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point)
+        print_point(output, point)
+        until = point and ChangePosition.from_message(point.position)
+        has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
         arguments: dict[str, Any] = {
+            "until": until if has_changes else None,
             "repository": repository,
             "exclusions": options.exclusions if options.exclusions.ByteSize() else None,
             "staging": options.staging,
@@ -328,7 +353,11 @@ def _restore_into_waiting_nodes(
         if not options.dry_run:
             progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
             plan = _follow_node_restore(output, progresses, options.exclusions)
-    summary = RestoreSummary(manifest, options, plan)
+    if has_changes and not plan.point_manifest:
+        detail = "a coordinator of version 0.2.0 has answered, and has left out the changes after the snapshot"
+        raise InvalidRequest(detail=f"{detail}. Upgrade it, and restore again")
+    restored = decode_manifest(plan.point_manifest) if has_changes else manifest
+    summary = RestoreSummary(manifest, restored, point, options, plan)
     result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
     if plan.staging and not manifest.authority_fingerprints:
@@ -351,6 +380,7 @@ def _follow_node_restore(
         bars = StagedProgress(output, stack)
         for progress in progresses:
             latest[progress.node_id], plan = progress, progress.plan
+            plan.point_manifest = progress.point_manifest
             show_restore_progress(bars, min(latest.values(), key=attrgetter("step", "pages_done", "records_checked")))
     get_excluded_parts = attrgetter("databases", "indexes")
     if any(get_excluded_parts(progress.exclusions) != get_excluded_parts(exclusions) for progress in latest.values()):

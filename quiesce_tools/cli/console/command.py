@@ -19,6 +19,8 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.snapshot_files import add_passphrase_option
+from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 @click.command(name="console")
@@ -40,6 +42,7 @@ from quiesce_tools.cli.snapshot_files import add_passphrase_option
     metavar="ID|FILE",
     help="Query this snapshot, or `latest`, instead of the cluster. Needs --database.",
 )
+@add_target_options
 @add_yes_option
 @cluster_option
 @add_source_options
@@ -52,13 +55,14 @@ def run_console(
     statements: tuple[str, ...],
     database: str,
     snapshot: str | None,
+    targets: list[RecoveryTarget],
     cluster: str,
     repository: str,
     coordinator: str,
     cluster_id: str,
     passphrase_file: Path | None,
 ) -> None:
-    """Run commands of OrientDB's console on a cluster, or on a snapshot.
+    """Run commands of OrientDB's console on a cluster, on a snapshot, or at an earlier time.
 
     $ quiesce console --database shop -c "SELECT FROM City LIMIT 5"
 
@@ -70,10 +74,11 @@ def run_console(
     """
     if file and statements:
         raise click.UsageError("Give a FILE or --command, not both.")
+    snapshot, target = choose_source(snapshot, targets) if targets else (snapshot, None)
     if snapshot is None and (repository or cluster_id):
-        raise click.UsageError("--repository and --cluster-id need --snapshot.")
+        raise click.UsageError("--repository and --cluster-id need --snapshot, --at or --before.")
     if snapshot is not None and not database:
-        raise click.UsageError("--snapshot needs --database.")
+        raise click.UsageError(f"{'--at or --before' if target else '--snapshot'} needs --database.")
     from quiesce.client import Client
     from quiesce_tools.cli.console.interpreter import read_script, run_script
     from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
@@ -85,8 +90,10 @@ def run_console(
         session = ConsoleSession(client, cluster, coordinator, passphrase_file=passphrase_file)
     else:
         source = SnapshotLocation(repository, coordinator, cluster_id, passphrase_file)
-        session = SnapshotSession(source, snapshot, database)
-        output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
+        session = SnapshotSession(source, snapshot, database, target)
+        print_point(output, session.snapshot.point)
+        if target is None:
+            output.print_message(f"Reading {session.snapshot}.", **session.snapshot.to_json())
     with contextlib.closing(session):
         if database and snapshot is None:
             session.database = session.client.database(database).name

@@ -20,6 +20,8 @@ from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.records.changes import ChangePosition
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 
 Result = TypeVar("Result")
@@ -143,11 +145,11 @@ class SnapshotSession(ConsoleSession):
     It raises the errors of `open_snapshot`.
     """
 
-    def __init__(self, source: SnapshotLocation, snapshot: str, database: str) -> None:
+    def __init__(self, source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None) -> None:
         super().__init__(None, "", "", database)
         self._source = source
         self._cleanup = ExitStack()
-        self.snapshot = self._cleanup.enter_context(open_snapshot(source, snapshot, database))
+        self.snapshot = self._cleanup.enter_context(open_snapshot(source, snapshot, database, target))
 
     def _open_script_session(self) -> ScriptSession:
         return PointScriptSession(self._get_point_database())
@@ -160,7 +162,8 @@ class SnapshotSession(ConsoleSession):
     @property
     def location(self) -> str:
         """The snapshot, as the prompt shows it."""
-        return f"snapshot={self.snapshot.name}"
+        point = self.snapshot.point
+        return f"at={ChangePosition.from_message(point.position)}" if point else f"snapshot={self.snapshot.name}"
 
     def check_statement(self, statement: Statement) -> Statement:
         """Raise SnapshotReadOnly for a change, and StatementNotSupported for other statements that need a cluster."""
@@ -183,7 +186,7 @@ class SnapshotSession(ConsoleSession):
         """Open another database of the same snapshot. If that fails, the session does not change."""
         if database is not None:
             cleanup = ExitStack()
-            self.snapshot = cleanup.enter_context(open_snapshot(self._source, self.snapshot.name, database))
+            self.snapshot = cleanup.enter_context(open_snapshot(self._source, self.snapshot.name, database, self.snapshot.target))
             previous, self._cleanup = self._cleanup, cleanup
             previous.close()
         super().use_database(database)
@@ -198,4 +201,4 @@ class SnapshotSession(ConsoleSession):
 
 
 def _build_needs_cluster_error() -> StatementNotSupported:
-    return StatementNotSupported(what="This command on a snapshot", instead=": start the console without --snapshot")
+    return StatementNotSupported(what="This command on a snapshot", instead=": start the console without --snapshot or --at")

@@ -133,7 +133,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("step", ["StoreLoader", "compute_store_content_id", "initialise_log", "write_identity"])
+@pytest.mark.parametrize("step", ["StoreLoader", "compute_store_table", "initialise_log", "write_identity"])
 def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
