@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import node_pb2 as _node_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -63,10 +64,12 @@ class DrillReport(_message.Message):
     DANGLING_LINKS_FIELD_NUMBER: _builtins.int
     ERROR_REASON_FIELD_NUMBER: _builtins.int
     ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
+    PROVEN_FROM_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    RESTORED_END_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     outcome: Global___DrillOutcome.ValueType
     step: _builtins.str
-    """One of: choose, start, restore, count, assert, stop, check, record, clean, done."""
+    """One of: choose, start, restore, count, assert, stop, check, record, prove, replay, clean, done."""
     repository: _builtins.str
     snapshot_id: _builtins.str
     policy: _builtins.str
@@ -84,9 +87,15 @@ class DrillReport(_message.Message):
     error_reason: _builtins.str
     """Only with FAILED and INTERRUPTED."""
     error_message: _builtins.str
+    proven_from_snapshot_id: _builtins.str
+    """With continuous backup: this earlier snapshot and the changes after it have given the snapshot of the drill."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DrillPart]:
         """The completed steps, in order."""
+
+    @_builtins.property
+    def restored_end(self) -> _recovery_target_pb2.ResolvedTarget:
+        """With continuous backup: the end of the archive, which the drill has also restored."""
 
     def __init__(
         self,
@@ -107,10 +116,12 @@ class DrillReport(_message.Message):
         dangling_links: _builtins.int = ...,
         error_reason: _builtins.str = ...,
         error_message: _builtins.str = ...,
+        proven_from_snapshot_id: _builtins.str = ...,
+        restored_end: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["restored_end", b"restored_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "dangling_links", b"dangling_links", "ended_ms", b"ended_ms", "error_message", b"error_message", "error_reason", b"error_reason", "id", b"id", "index_entries", b"index_entries", "links", b"links", "outcome", b"outcome", "parts", b"parts", "policy", b"policy", "records", b"records", "repository", b"repository", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_raw", b"bytes_raw", "dangling_links", b"dangling_links", "ended_ms", b"ended_ms", "error_message", b"error_message", "error_reason", b"error_reason", "id", b"id", "index_entries", b"index_entries", "links", b"links", "outcome", b"outcome", "parts", b"parts", "policy", b"policy", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "repository", b"repository", "restored_end", b"restored_end", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1232,6 +1232,7 @@ class RestoreNodeRequest(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     WITH_USERS_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
@@ -1246,6 +1247,10 @@ class RestoreNodeRequest(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions: ...
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """Also load the archived changes after the snapshot, up to this position."""
+
     def __init__(
         self,
         *,
@@ -1256,10 +1261,11 @@ class RestoreNodeRequest(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         exclusions: Global___RestoreExclusions | None = ...,
         with_users: _builtins.bool = ...,
+        until: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "until", b"until", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1306,22 +1312,26 @@ class RestorePlan(_message.Message):
     WITH_USERS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
     OUTDATED_NODE_ID_FIELD_NUMBER: _builtins.int
+    POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
     """The new cluster gets the users of the snapshot."""
     staging: _builtins.bool
     """The request or the configuration of a node asks for a staging cluster."""
     outdated_node_id: _builtins.int
     """A node of version 0.2.0 or earlier; 0: none. It cannot load users, so no node does."""
+    point_manifest: _builtins.bytes
+    """Only from PlanRestore: as in RestoreProgress."""
     def __init__(
         self,
         *,
         with_users: _builtins.bool = ...,
         staging: _builtins.bool = ...,
         outdated_node_id: _builtins.int = ...,
+        point_manifest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outdated_node_id", b"outdated_node_id", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outdated_node_id", b"outdated_node_id", "point_manifest", b"point_manifest", "staging", b"staging", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1342,6 +1352,7 @@ class RestoreProgress(_message.Message):
     RECORDS_CHECKED_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     PLAN_FIELD_NUMBER: _builtins.int
+    POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1351,6 +1362,8 @@ class RestoreProgress(_message.Message):
     done: _builtins.bool
     step: Global___RestoreStep.ValueType
     records_checked: _builtins.int
+    point_manifest: _builtins.bytes
+    """Only with `until`, after the changes were read: a manifest that describes the state there, and names no objects."""
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions:
         """What the node leaves out. Version 0.2.0 ignores the exclusions of a request, and does not set this."""
@@ -1373,10 +1386,11 @@ class RestoreProgress(_message.Message):
         records_checked: _builtins.int = ...,
         exclusions: Global___RestoreExclusions | None = ...,
         plan: Global___RestorePlan | None = ...,
+        point_manifest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "plan", b"plan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "plan", b"plan", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "plan", b"plan", "point_manifest", b"point_manifest", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

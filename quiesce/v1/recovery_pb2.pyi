@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -120,6 +121,8 @@ class RecoverRequest(_message.Message):
     UPLOAD_ID_FIELD_NUMBER: _builtins.int
     EXPECTED_CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CHANGE_LIMIT_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A name from the coordinator's configuration. Empty: the default repository."""
     snapshot_id: _builtins.str
@@ -150,6 +153,14 @@ class RecoverRequest(_message.Message):
     def selection(self) -> Global___RecoverySelection:
         """Not set: the whole database."""
 
+    @_builtins.property
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """Recover the state at this target, and not that of the snapshot."""
+
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """What `at` means. The coordinator sets it once for each job, and ignores it in a request."""
+
     def __init__(
         self,
         *,
@@ -167,10 +178,12 @@ class RecoverRequest(_message.Message):
         upload_id: _builtins.str = ...,
         expected_cluster_id: _builtins.str = ...,
         change_limit: _builtins.int = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "change_limit", b"change_limit", "cluster_id", b"cluster_id", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "target", b"target", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

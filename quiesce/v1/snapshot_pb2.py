@@ -23,11 +23,13 @@ _sym_db = _symbol_database.Default()
 
 
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
+from quiesce.v1 import change_pb2 as quiesce_dot_v1_dot_change__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
+from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 from quiesce.v1 import retention_pb2 as quiesce_dot_v1_dot_retention__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/snapshot.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/node.proto\x1a\x1aquiesce/v1/retention.proto\"n\n\x17ListRepositoriesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x0f\n\x07measure\x18} \x01(\x08\"g\n\x18ListRepositoriesResponse\x12\x32\n\x0crepositories\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x97\x03\n\x10RepositoryStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x32\n\x08\x65xpected\x18\x03 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x30\n\x06\x61\x63tual\x18\x04 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x43\n\x0c\x65rror_fields\x18\x06 \x03(\x0b\x32-.quiesce.v1.RepositoryStatus.ErrorFieldsEntry\x12%\n\x04kits\x18K \x01(\x0b\x32\x17.quiesce.v1.KitReceipts\x12\x19\n\x0cstored_bytes\x18} \x01(\x04H\x00\x88\x01\x01\x12\x1c\n\x14\x61\x64\x64ress_with_profile\x18~ \x01(\t\x1a\x32\n\x10\x45rrorFieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0f\n\r_stored_bytes\"=\n\x0bKitReceipts\x12.\n\x08receipts\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.KitReceiptStatus\"r\n\x10KitReceiptStatus\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x12\n\nwritten_ms\x18\x02 \x01(\x03\x12\x10\n\x08has_keys\x18\x03 \x01(\x08\x12\x13\n\x0bhas_address\x18\x04 \x01(\x08\x12\x15\n\rhas_authority\x18\x05 \x01(\x08\"_\n\x17\x41\x63\x63\x65ptRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x11\n\tencrypted\x18\x03 \x01(\x08\x12\x11\n\tlock_days\x18\x04 \x01(\r\"Z\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xcb\x03\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\x12\x14\n\x0c\x63luster_name\x18# \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"m\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"Q\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"[\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"\xaa\x01\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\x12\x0f\n\x07staging\x18P \x01(\x08\"?\n\x18\x43onfirmNewHistoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"S\n\x18HandOverSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"b\n\x0eOtherSnapshots\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x13\n\x0b\x63luster_ids\x18\x02 \x03(\t\x12\x1a\n\x12newest_snapshot_id\x18\x03 \x01(\t\x12\x10\n\x08policies\x18\x04 \x03(\t\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"%\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\xe1\x08\n\tSnapshots\x12Q\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x04\xc8\xa5\x19\x06\x12H\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x04\xc8\xa5\x19\x06\x12O\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12R\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x04\xc8\xa5\x19\x08\x30\x01\x12P\n\x0bPlanRestore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x17.quiesce.v1.RestorePlan\"\x04\xc8\xa5\x19\x08\x12[\n\x11\x43onfirmNewHistory\x12$.quiesce.v1.ConfirmNewHistoryRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12R\n\x08HandOver\x12$.quiesce.v1.HandOverSnapshotsRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12T\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x04\xc8\xa5\x19\x06\x12\x63\n\x10ListRepositories\x12#.quiesce.v1.ListRepositoriesRequest\x1a$.quiesce.v1.ListRepositoriesResponse\"\x04\xc8\xa5\x19\x06\x12[\n\x10\x41\x63\x63\x65ptRepository\x12#.quiesce.v1.AcceptRepositoryRequest\x1a\x1c.quiesce.v1.RepositoryStatus\"\x04\xc8\xa5\x19\x0f\x42\x33\n\nquiesce.v1B\rSnapshotProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/snapshot.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x17quiesce/v1/change.proto\x1a\x15quiesce/v1/node.proto\x1a quiesce/v1/recovery_target.proto\x1a\x1aquiesce/v1/retention.proto\"n\n\x17ListRepositoriesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x0f\n\x07measure\x18} \x01(\x08\"g\n\x18ListRepositoriesResponse\x12\x32\n\x0crepositories\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.RepositoryStatus\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x97\x03\n\x10RepositoryStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x32\n\x08\x65xpected\x18\x03 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x30\n\x06\x61\x63tual\x18\x04 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x43\n\x0c\x65rror_fields\x18\x06 \x03(\x0b\x32-.quiesce.v1.RepositoryStatus.ErrorFieldsEntry\x12%\n\x04kits\x18K \x01(\x0b\x32\x17.quiesce.v1.KitReceipts\x12\x19\n\x0cstored_bytes\x18} \x01(\x04H\x00\x88\x01\x01\x12\x1c\n\x14\x61\x64\x64ress_with_profile\x18~ \x01(\t\x1a\x32\n\x10\x45rrorFieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0f\n\r_stored_bytes\"=\n\x0bKitReceipts\x12.\n\x08receipts\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.KitReceiptStatus\"r\n\x10KitReceiptStatus\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x12\n\nwritten_ms\x18\x02 \x01(\x03\x12\x10\n\x08has_keys\x18\x03 \x01(\x08\x12\x13\n\x0bhas_address\x18\x04 \x01(\x08\x12\x15\n\rhas_authority\x18\x05 \x01(\x08\"_\n\x17\x41\x63\x63\x65ptRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x11\n\tencrypted\x18\x03 \x01(\x08\x12\x11\n\tlock_days\x18\x04 \x01(\r\"Z\n\x14ListSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xcb\x03\n\x0fSnapshotSummary\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\x34\n\x0clog_position\x18\x03 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\x04\x12\x12\n\nstarted_ms\x18\x06 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x04\x12\r\n\x05pages\x18\x08 \x01(\x04\x12\x16\n\x0epages_uploaded\x18\t \x01(\x04\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x16\n\x0e\x62ytes_uploaded\x18\x0c \x01(\x04\x12\x11\n\tdatabases\x18\r \x03(\t\x12\x10\n\x08\x63omplete\x18\x0e \x01(\x08\x12\x13\n\x0bverified_ms\x18( \x01(\x04\x12\x0e\n\x06policy\x18) \x01(\t\x12\x0e\n\x06pinned\x18* \x01(\t\x12\x0e\n\x06\x64\x61mage\x18+ \x01(\t\x12\x14\n\x0c\x63luster_name\x18# \x01(\t\x12\x34\n\nprotection\x18\x32 \x01(\x0b\x32 .quiesce.v1.RepositoryProtection\"\x96\x01\n\x12GetSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\"}\n\x0fSnapshotDetails\x12,\n\x07summary\x18\x01 \x01(\x0b\x32\x1b.quiesce.v1.SnapshotSummary\x12\x10\n\x08manifest\x18\x02 \x01(\x0c\x12*\n\x05point\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"@\n\x15VerifySnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"[\n\x0eVerifyProgress\x12\x13\n\x0bpages_total\x18\x01 \x01(\x04\x12\x12\n\npages_done\x18\x02 \x01(\x04\x12\x12\n\nbytes_read\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\"\xd6\x01\n\x16RestoreSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12#\n\x07members\x18\x03 \x03(\x0b\x32\x12.quiesce.v1.Member\x12\x31\n\nexclusions\x18- \x01(\x0b\x32\x1d.quiesce.v1.RestoreExclusions\x12\x0f\n\x07staging\x18P \x01(\x08\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"?\n\x18\x43onfirmNewHistoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"S\n\x18HandOverSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"b\n\x0eOtherSnapshots\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x13\n\x0b\x63luster_ids\x18\x02 \x03(\t\x12\x1a\n\x12newest_snapshot_id\x18\x03 \x01(\t\x12\x10\n\x08policies\x18\x04 \x03(\t\"O\n\x15\x44\x65leteSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\"-\n\x16\x44\x65leteSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"Y\n\x12PinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\n\n\x02\x62y\x18\x04 \x01(\t\"*\n\x13PinSnapshotResponse\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\"?\n\x14UnpinSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"%\n\x15UnpinSnapshotResponse\x12\x0c\n\x04pins\x18\x01 \x01(\r\"A\n\x16\x45xplainSnapshotRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"V\n\x13SnapshotExplanation\x12/\n\x08\x64\x65\x63ision\x18\x01 \x01(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0e\n\x06policy\x18\x02 \x01(\t2\xe1\x08\n\tSnapshots\x12Q\n\x04List\x12 .quiesce.v1.ListSnapshotsRequest\x1a!.quiesce.v1.ListSnapshotsResponse\"\x04\xc8\xa5\x19\x06\x12H\n\x03Get\x12\x1e.quiesce.v1.GetSnapshotRequest\x1a\x1b.quiesce.v1.SnapshotDetails\"\x04\xc8\xa5\x19\x06\x12O\n\x06Verify\x12!.quiesce.v1.VerifySnapshotRequest\x1a\x1a.quiesce.v1.VerifyProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x12R\n\x07Restore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x1b.quiesce.v1.RestoreProgress\"\x04\xc8\xa5\x19\x08\x30\x01\x12P\n\x0bPlanRestore\x12\".quiesce.v1.RestoreSnapshotRequest\x1a\x17.quiesce.v1.RestorePlan\"\x04\xc8\xa5\x19\x08\x12[\n\x11\x43onfirmNewHistory\x12$.quiesce.v1.ConfirmNewHistoryRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12R\n\x08HandOver\x12$.quiesce.v1.HandOverSnapshotsRequest\x1a\x1a.quiesce.v1.OtherSnapshots\"\x04\xc8\xa5\x19\t\x12U\n\x06\x44\x65lete\x12!.quiesce.v1.DeleteSnapshotRequest\x1a\".quiesce.v1.DeleteSnapshotResponse\"\x04\xc8\xa5\x19\t\x12L\n\x03Pin\x12\x1e.quiesce.v1.PinSnapshotRequest\x1a\x1f.quiesce.v1.PinSnapshotResponse\"\x04\xc8\xa5\x19\x07\x12R\n\x05Unpin\x12 .quiesce.v1.UnpinSnapshotRequest\x1a!.quiesce.v1.UnpinSnapshotResponse\"\x04\xc8\xa5\x19\n\x12T\n\x07\x45xplain\x12\".quiesce.v1.ExplainSnapshotRequest\x1a\x1f.quiesce.v1.SnapshotExplanation\"\x04\xc8\xa5\x19\x06\x12\x63\n\x10ListRepositories\x12#.quiesce.v1.ListRepositoriesRequest\x1a$.quiesce.v1.ListRepositoriesResponse\"\x04\xc8\xa5\x19\x06\x12[\n\x10\x41\x63\x63\x65ptRepository\x12#.quiesce.v1.AcceptRepositoryRequest\x1a\x1c.quiesce.v1.RepositoryStatus\"\x04\xc8\xa5\x19\x0f\x42\x33\n\nquiesce.v1B\rSnapshotProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -63,58 +65,58 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTS'].methods_by_name['ListRepositories']._serialized_options = b'\310\245\031\006'
   _globals['_SNAPSHOTS'].methods_by_name['AcceptRepository']._loaded_options = None
   _globals['_SNAPSHOTS'].methods_by_name['AcceptRepository']._serialized_options = b'\310\245\031\017'
-  _globals['_LISTREPOSITORIESREQUEST']._serialized_start=117
-  _globals['_LISTREPOSITORIESREQUEST']._serialized_end=227
-  _globals['_LISTREPOSITORIESRESPONSE']._serialized_start=229
-  _globals['_LISTREPOSITORIESRESPONSE']._serialized_end=332
-  _globals['_REPOSITORYSTATUS']._serialized_start=335
-  _globals['_REPOSITORYSTATUS']._serialized_end=742
-  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_start=675
-  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_end=725
-  _globals['_KITRECEIPTS']._serialized_start=744
-  _globals['_KITRECEIPTS']._serialized_end=805
-  _globals['_KITRECEIPTSTATUS']._serialized_start=807
-  _globals['_KITRECEIPTSTATUS']._serialized_end=921
-  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_start=923
-  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_end=1018
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1020
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1110
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1112
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=1208
-  _globals['_SNAPSHOTSUMMARY']._serialized_start=1211
-  _globals['_SNAPSHOTSUMMARY']._serialized_end=1670
-  _globals['_GETSNAPSHOTREQUEST']._serialized_start=1672
-  _globals['_GETSNAPSHOTREQUEST']._serialized_end=1781
-  _globals['_SNAPSHOTDETAILS']._serialized_start=1783
-  _globals['_SNAPSHOTDETAILS']._serialized_end=1864
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=1866
-  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=1930
-  _globals['_VERIFYPROGRESS']._serialized_start=1932
-  _globals['_VERIFYPROGRESS']._serialized_end=2023
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=2026
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=2196
-  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_start=2198
-  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_end=2261
-  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_start=2263
-  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_end=2346
-  _globals['_OTHERSNAPSHOTS']._serialized_start=2348
-  _globals['_OTHERSNAPSHOTS']._serialized_end=2446
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2448
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=2527
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=2529
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=2574
-  _globals['_PINSNAPSHOTREQUEST']._serialized_start=2576
-  _globals['_PINSNAPSHOTREQUEST']._serialized_end=2665
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=2667
-  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=2709
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=2711
-  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=2774
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=2776
-  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=2813
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=2815
-  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=2880
-  _globals['_SNAPSHOTEXPLANATION']._serialized_start=2882
-  _globals['_SNAPSHOTEXPLANATION']._serialized_end=2968
-  _globals['_SNAPSHOTS']._serialized_start=2971
-  _globals['_SNAPSHOTS']._serialized_end=4092
+  _globals['_LISTREPOSITORIESREQUEST']._serialized_start=176
+  _globals['_LISTREPOSITORIESREQUEST']._serialized_end=286
+  _globals['_LISTREPOSITORIESRESPONSE']._serialized_start=288
+  _globals['_LISTREPOSITORIESRESPONSE']._serialized_end=391
+  _globals['_REPOSITORYSTATUS']._serialized_start=394
+  _globals['_REPOSITORYSTATUS']._serialized_end=801
+  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_start=734
+  _globals['_REPOSITORYSTATUS_ERRORFIELDSENTRY']._serialized_end=784
+  _globals['_KITRECEIPTS']._serialized_start=803
+  _globals['_KITRECEIPTS']._serialized_end=864
+  _globals['_KITRECEIPTSTATUS']._serialized_start=866
+  _globals['_KITRECEIPTSTATUS']._serialized_end=980
+  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_start=982
+  _globals['_ACCEPTREPOSITORYREQUEST']._serialized_end=1077
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1079
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1169
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1171
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=1267
+  _globals['_SNAPSHOTSUMMARY']._serialized_start=1270
+  _globals['_SNAPSHOTSUMMARY']._serialized_end=1729
+  _globals['_GETSNAPSHOTREQUEST']._serialized_start=1732
+  _globals['_GETSNAPSHOTREQUEST']._serialized_end=1882
+  _globals['_SNAPSHOTDETAILS']._serialized_start=1884
+  _globals['_SNAPSHOTDETAILS']._serialized_end=2009
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_start=2011
+  _globals['_VERIFYSNAPSHOTREQUEST']._serialized_end=2075
+  _globals['_VERIFYPROGRESS']._serialized_start=2077
+  _globals['_VERIFYPROGRESS']._serialized_end=2168
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=2171
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=2385
+  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_start=2387
+  _globals['_CONFIRMNEWHISTORYREQUEST']._serialized_end=2450
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_start=2452
+  _globals['_HANDOVERSNAPSHOTSREQUEST']._serialized_end=2535
+  _globals['_OTHERSNAPSHOTS']._serialized_start=2537
+  _globals['_OTHERSNAPSHOTS']._serialized_end=2635
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2637
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=2716
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=2718
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=2763
+  _globals['_PINSNAPSHOTREQUEST']._serialized_start=2765
+  _globals['_PINSNAPSHOTREQUEST']._serialized_end=2854
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_start=2856
+  _globals['_PINSNAPSHOTRESPONSE']._serialized_end=2898
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_start=2900
+  _globals['_UNPINSNAPSHOTREQUEST']._serialized_end=2963
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_start=2965
+  _globals['_UNPINSNAPSHOTRESPONSE']._serialized_end=3002
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_start=3004
+  _globals['_EXPLAINSNAPSHOTREQUEST']._serialized_end=3069
+  _globals['_SNAPSHOTEXPLANATION']._serialized_start=3071
+  _globals['_SNAPSHOTEXPLANATION']._serialized_end=3157
+  _globals['_SNAPSHOTS']._serialized_start=3160
+  _globals['_SNAPSHOTS']._serialized_end=4281
 # @@protoc_insertion_point(module_scope)

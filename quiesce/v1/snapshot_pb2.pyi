@@ -7,7 +7,9 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 from quiesce.v1 import retention_pb2 as _retention_pb2
 import builtins as _builtins
 import sys
@@ -394,6 +396,7 @@ class GetSnapshotRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     """`latest`: the newest snapshot that contains all databases of a cluster."""
@@ -403,6 +406,10 @@ class GetSnapshotRequest(_message.Message):
     """
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
+    @_builtins.property
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """Return the snapshot from which this target is restored. Version 0.2.0 ignores this: check `point` in the answer."""
+
     def __init__(
         self,
         *,
@@ -410,10 +417,11 @@ class GetSnapshotRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -425,19 +433,25 @@ class SnapshotDetails(_message.Message):
 
     SUMMARY_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """The manifest, byte by byte as in the repository."""
     @_builtins.property
     def summary(self) -> Global___SnapshotSummary: ...
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """What `at` means."""
+
     def __init__(
         self,
         *,
         summary: Global___SnapshotSummary | None = ...,
         manifest: _builtins.bytes = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["summary", b"summary"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "point", b"point", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -502,6 +516,7 @@ class RestoreSnapshotRequest(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     staging: _builtins.bool
@@ -514,6 +529,12 @@ class RestoreSnapshotRequest(_message.Message):
 
     @_builtins.property
     def exclusions(self) -> _node_pb2.RestoreExclusions: ...
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """Also restore the archived changes up to this position. Get it, with the id of the snapshot, from Get. Without it,
+        `latest` fails with LATER_CHANGES_EXIST if there are any.
+        """
+
     def __init__(
         self,
         *,
@@ -522,10 +543,11 @@ class RestoreSnapshotRequest(_message.Message):
         members: _abc.Iterable[_node_pb2.Member] | None = ...,
         exclusions: _node_pb2.RestoreExclusions | None = ...,
         staging: _builtins.bool = ...,
+        until: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,9 +7,11 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import database_pb2 as _database_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -162,6 +164,7 @@ class OpenSnapshotDatabaseRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     """`latest`: the newest snapshot that contains all databases of this cluster, or of the cluster `cluster_id`."""
@@ -170,6 +173,12 @@ class OpenSnapshotDatabaseRequest(_message.Message):
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     cluster_id: _builtins.str
     """As in GetSnapshotRequest."""
+    @_builtins.property
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """Open the database as it was at this target. The coordinator then reads all changes since the snapshot. If that
+        fails with SNAPSHOT_READ_TIMEOUT, it continues, and the call can be repeated.
+        """
+
     def __init__(
         self,
         *,
@@ -178,10 +187,11 @@ class OpenSnapshotDatabaseRequest(_message.Message):
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cluster_id", b"cluster_id", "database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -195,6 +205,7 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     FROM_ENCRYPTED_REPOSITORY_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """A manifest that describes only this database: without packs, policies, users and repositories. The content id, the
     table and the totals are those of no snapshot. For a program that writes the segments into a snapshot of its own.
@@ -207,6 +218,10 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     def database(self) -> _database_pb2.Database:
         """With its id, the numbers of records, the next positions and `allocation`."""
 
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """What `at` means. `snapshot` then has the log position and the databases of this point."""
+
     def __init__(
         self,
         *,
@@ -214,10 +229,11 @@ class OpenSnapshotDatabaseResponse(_message.Message):
         database: _database_pb2.Database | None = ...,
         manifest: _builtins.bytes = ...,
         from_encrypted_repository: _builtins.bool = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "from_encrypted_repository", b"from_encrypted_repository", "manifest", b"manifest", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "from_encrypted_repository", b"from_encrypted_repository", "manifest", b"manifest", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -264,6 +280,7 @@ class ListSnapshotPagesRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     database: _builtins.str
@@ -271,6 +288,10 @@ class ListSnapshotPagesRequest(_message.Message):
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     skip: _builtins.int
     """The number of pages to leave out, because earlier answers had them."""
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """`point.position` in the answer of Open."""
+
     def __init__(
         self,
         *,
@@ -279,10 +300,11 @@ class ListSnapshotPagesRequest(_message.Message):
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         skip: _builtins.int = ...,
+        until: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "skip", b"skip", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "skip", b"skip", "snapshot_id", b"snapshot_id", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -322,6 +344,7 @@ class ReadSnapshotPagesRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
     PAGES_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     database: _builtins.str
@@ -331,6 +354,10 @@ class ReadSnapshotPagesRequest(_message.Message):
     """The number of records to leave out, because earlier answers had them."""
     @_builtins.property
     def pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotPage]: ...
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """`point.position` in the answer of Open."""
+
     def __init__(
         self,
         *,
@@ -340,10 +367,11 @@ class ReadSnapshotPagesRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         skip: _builtins.int = ...,
         pages: _abc.Iterable[Global___SnapshotPage] | None = ...,
+        until: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "max_response_bytes", b"max_response_bytes", "pages", b"pages", "repository", b"repository", "skip", b"skip", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "max_response_bytes", b"max_response_bytes", "pages", b"pages", "repository", b"repository", "skip", b"skip", "snapshot_id", b"snapshot_id", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -358,6 +386,7 @@ class GetSnapshotRecordsRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     database: _builtins.str
@@ -367,6 +396,10 @@ class GetSnapshotRecordsRequest(_message.Message):
     def ids(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.RecordId]:
         """At most 10,000."""
 
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """`point.position` in the answer of Open."""
+
     def __init__(
         self,
         *,
@@ -375,10 +408,11 @@ class GetSnapshotRecordsRequest(_message.Message):
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         ids: _abc.Iterable[_record_pb2.RecordId] | None = ...,
+        until: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "ids", b"ids", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "ids", b"ids", "max_response_bytes", b"max_response_bytes", "repository", b"repository", "snapshot_id", b"snapshot_id", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
