@@ -8,10 +8,10 @@ from pathlib import Path
 import yaml
 
 from quiesce.errors import InvalidRequest
+from quiesce.records.recovery_target import END
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
-from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECTORY, KEY_FILE, ClusterPlan
 
 VALUES_FILE, SECRETS_FILE = "values.yaml", "secrets.yaml"
@@ -56,7 +56,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         values["settings"] = {"QUIESCE_NODE_STAGING": "true"}
     if plan.await_restore:
         # Not an id: an operator may install this file again, after newer backups.
-        recovery = {"snapshot": LATEST, "repository": source_repository, "clusterId": source_cluster}
+        recovery = {"at": END, "repository": source_repository, "clusterId": source_cluster}
         values["bootstrap"] = {"recovery": recovery}
     (directory / SECRETS_FILE).write_text(yaml.safe_dump_all(secrets, sort_keys=False))
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"

@@ -31,6 +31,7 @@ from quiesce.errors import (
 from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address, strip_profile
 from quiesce_core.repository import Repository, VerifyProgress, verify_snapshot
 from quiesce_core.repository.protection import (
@@ -50,12 +51,10 @@ from quiesce_core.repository.summary import (
     summarise_all_snapshots,
     summarise_snapshots,
 )
+from quiesce_core.repository.targets import resolve_target
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from typing import Any
-from quiesce_core.repository.targets import resolve_target
 from quiesce_core.snapshot.history import Lineage, build_exact_selector, find_latest_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument
 

@@ -249,7 +249,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
         return await self._read(request, read_segments)
 
-    async def _read(self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None) -> Result:
+    async def _read(
+        self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None
+    ) -> Result:
         """Check the caller's right to the snapshot, and call `read` in a thread.
 
         The guard of the server has checked the right to the database, by its name.

@@ -29,8 +29,10 @@ from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceE
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 from quiesce.limits import RESPONSE_BYTES
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_PURGE
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce_core.repository import Repository, VerifyProgress, markers
 from quiesce_core.repository.protection import Protection
@@ -42,15 +44,13 @@ from quiesce_core.repository.removal import (
     unpin_snapshot,
 )
 from quiesce_core.repository.restore_check import check_restorable
+from quiesce_core.repository.targets import check_no_later_changes
 from quiesce_core.server.access import require_right
 from quiesce_core.server.admission import paginate
-from quiesce.records.changes import ChangePosition
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_core.repository.targets import check_no_later_changes
-from quiesce_core.snapshot.manifest import LATEST, encode_manifest
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.history import generate_cluster_id
+from quiesce_core.snapshot.manifest import LATEST, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name

@@ -32,13 +32,13 @@ from quiesce.records import RID, Record
 from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
-    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
     from quiesce.client.transactions import Transaction
     from quiesce.sql.database_access import DatabaseView
     from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
+    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 class _AsyncClosable(Protocol):
@@ -454,7 +454,15 @@ class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
     list_repositories = make_blocking_method(AsyncSnapshotRecords.list_repositories)
     list = make_blocking_method(AsyncSnapshotRecords.list)
 
-    def open(self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = "", at: RecoveryTarget | str | None = None) -> ServedDatabase:
+    def open(
+        self,
+        snapshot_id: str,
+        database: str,
+        *,
+        repository: str = "",
+        cluster_id: str = "",
+        at: RecoveryTarget | str | None = None,
+    ) -> ServedDatabase:
         """Return a database as it was in a snapshot. AsyncSnapshotRecords.open describes the arguments and errors."""
         opening = self._async_client.open(snapshot_id, database, repository=repository, cluster_id=cluster_id, at=at)
         return ServedDatabase(self._thread.run(opening), self._thread)

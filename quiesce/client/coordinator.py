@@ -35,7 +35,6 @@ from quiesce.limits import MESSAGE_BYTES, WINDOW_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import to_target
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 from quiesce.v1 import (
     backup_pb2,
@@ -60,6 +59,7 @@ from quiesce.v1.backup_pb2 import (
 from quiesce.v1.drill_pb2 import DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2 import (
     ApplyRetentionResponse,
     CollectGarbageResponse,

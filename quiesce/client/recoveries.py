@@ -11,9 +11,8 @@ from pathlib import Path
 from quiesce.client.calls import Idempotency
 from quiesce.client.coordinator import AsyncCoordinatorClient, FileUpload, open_for_upload
 from quiesce.records import RID, arguments
-from quiesce.v1 import recovery_pb2_grpc
 from quiesce.records.recovery_target import to_target
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.v1 import recovery_pb2_grpc
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
     RECOVERY_STATE_RUNNING,
@@ -27,6 +26,7 @@ from quiesce.v1.recovery_pb2 import (
     UploadRequest,
     UploadResponse,
 )
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # The id of each recovery begins with this, and that of no other job does.
 RECOVERY_ID_PREFIX = "recovery-"

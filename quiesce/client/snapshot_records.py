@@ -56,7 +56,13 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
         return [snapshot for page in pages for snapshot in page.snapshots]
 
     async def open(
-        self, snapshot_id: str, database: str, *, repository: str = "", cluster_id: str = "", at: RecoveryTarget | str | None = None
+        self,
+        snapshot_id: str,
+        database: str,
+        *,
+        repository: str = "",
+        cluster_id: str = "",
+        at: RecoveryTarget | str | None = None,
     ) -> AsyncServedDatabase:
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Protocol
 
 from quiesce.errors import QuiesceError
+from quiesce.records.point_database import PointDatabase
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.text import format_amount
 from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
@@ -31,6 +32,22 @@ class ExportClient(Protocol):
     """The method of quiesce.client.AsyncClient that an export uses."""
 
     def scan_packed(self, database: str) -> AsyncIterator[bytes]: ...  # noqa: D102
+
+
+class PointExportClient:
+    """Offers a database at a recovery point to an export. `log_index` is the last log entry that it has."""
+
+    def __init__(self, database: PointDatabase, log_index: int) -> None:
+        self._database = database
+        self._log_index = log_index
+
+    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:  # noqa: ARG002
+        """Yield the database as `AsyncClient.scan_packed` does. It blocks the event loop while it reads."""
+        first_response = ScanResponse(index=self._log_index, database=self._database.definition)
+        first_response.database.ClearField("allocation")
+        yield first_response.SerializeToString()
+        for records in self._database.read_pages(self._database.list_pages()):
+            yield ScanResponse(index=self._log_index, records=records).SerializeToString()
 
 
 class ExportProgress:

@@ -45,7 +45,7 @@ class SpillFile:
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
-        self._file = tempfile.SpooledTemporaryFile(_SPOOLED_BYTES, dir=directory)  # noqa: SIM115
+        self._file = tempfile.SpooledTemporaryFile(_SPOOLED_BYTES, dir=directory and str(directory))  # noqa: SIM115
         weakref.finalize(self, self._file.close)
         self._lock = threading.Lock()
         self._size = 0

@@ -13,7 +13,7 @@ import struct
 import threading
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import cached_property
 from itertools import chain, groupby, islice, tee
@@ -23,11 +23,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, DatabaseNotInSnapshot, InvalidRequest, SnapshotDeleted
+from quiesce.errors import (
+    ChangesDoNotFit,
+    DamagedObject,
+    DatabaseNotAtPoint,
+    DatabaseNotInSnapshot,
+    InvalidRequest,
+    SnapshotDeleted,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import Record, ScanResponse
+from quiesce.v1.record_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository import storage
 from quiesce_core.repository.archive import Archive
@@ -131,7 +138,9 @@ class RecoveryPoint:
         snapshot, replay = self.snapshot, self._replay
         if until < self.position or not snapshot.complete:
             problem = "is from after it" if snapshot.complete else "has only some databases"
-            raise InvalidRequest(detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}")
+            raise InvalidRequest(
+                detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
+            )
         replay.begin(self.table)
         for change in Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until):
             replay.apply(change)
@@ -158,7 +167,8 @@ class RecoveryPoint:
         return [
             entry.name
             for number, entry in enumerate(table.databases)
-            if list_digests(entry.name, rows_by_number.get(number, ())) != list_digests(entry.name, own_rows(entry.name))
+            if list_digests(entry.name, rows_by_number.get(number, ()))
+            != list_digests(entry.name, own_rows(entry.name))
         ]
 
     @property
@@ -189,7 +199,9 @@ class RecoveryPoint:
             if (changed := self._changed.get(name)) is None:
                 yield SnapshotDatabase(self, self._read_definition(name, rows, segments), rows, self._cache)
             else:
-                definition = self._complete_definition(changed, changed.definition or self._read_definition(name, rows, segments))
+                definition = self._complete_definition(
+                    changed, changed.definition or self._read_definition(name, rows, segments)
+                )
                 kept_rows = [row for row in rows if row.cluster not in changed.dropped_clusters]
                 yield _ChangedDatabase(self, definition, kept_rows, self._cache, changed)
 

@@ -88,7 +88,9 @@ class ChangeReplay:
 
     def begin(self, table: PageTable) -> None:
         """Note the databases in the page table of the snapshot."""
-        by_name = {entry.name: ReplayedDatabase(self.file, entry.id, entry.name, entry.name) for entry in table.databases}
+        by_name = {
+            entry.name: ReplayedDatabase(self.file, entry.id, entry.name, entry.name) for entry in table.databases
+        }
         for (name, cluster), tally in tally_table(table).items():
             by_name[name].tallies[cluster] = tally
         self.databases = {database.id: database for database in by_name.values()}

@@ -225,7 +225,9 @@ class _Timeline:
             for number in self.archive.find_files(max(position.previous(), get_snapshot_position(base)), position):
                 file = self.archive.read_file(number)
                 changes = self.archive.decode_changes(file)
-                times = (change.time_ms for change in changes if ChangePosition.from_message(change.position) <= position)
+                times = (
+                    change.time_ms for change in changes if ChangePosition.from_message(change.position) <= position
+                )
                 time_ms = max(time_ms, file.header.span.after_ms, *times)
         return ResolvedTarget(
             snapshot_id=base.snapshot_id, cluster_id=base.cluster_id, position=position.to_message(), time_ms=time_ms

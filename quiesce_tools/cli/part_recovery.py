@@ -120,7 +120,9 @@ def changes_anything(part: PartReport) -> bool:
 
 def format_source(request: RecoverRequest) -> str:
     """Return where the records of a recovery come from, such as `from snapshot ID`."""
-    return f"from {format_point(request.point)}" if request.HasField("point") else f"from snapshot {request.snapshot_id}"
+    return (
+        f"from {format_point(request.point)}" if request.HasField("point") else f"from snapshot {request.snapshot_id}"
+    )
 
 
 def describe_part(recovery: Recovery) -> str:

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from quiesce.records.recovery_target import format_point, point_to_json
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.text import escape_to_single_line, format_amount, format_time
 from quiesce.v1.node_pb2 import RestoreExclusions, RestorePlan
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 
@@ -118,7 +118,9 @@ class RestoreSummary:
                 "Create new ones: quiesce users create --help"
             )
         if self.point is not None:
-            texts.append(f"changes of users and policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}")
+            texts.append(
+                f"changes of users and policies after the snapshot of {format_time(self.snapshot.log_position.time_ms)}"
+            )
         return [
             *texts,
             *describe_omissions(self.manifest),

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import format_point, point_to_json
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.text import format_rfc3339, format_time
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_tools.cli.options import find_credentials, is_repository_address
 from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
 
@@ -66,7 +66,9 @@ class OpenedSnapshot:
 
 
 @contextmanager
-def open_snapshot(source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None) -> Iterator[OpenedSnapshot]:
+def open_snapshot(
+    source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None
+) -> Iterator[OpenedSnapshot]:
     """Open a database of a snapshot, which is given by its id, as `latest`, or as the path of a snapshot file.
 
     With the address of a repository, this process reads it, and pins the snapshot if it may write there. Otherwise the
@@ -85,10 +87,18 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str, target
         from quiesce.client import SnapshotRecords
 
         with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-            served = records.open(snapshot, database, repository=source.repository, cluster_id=source.cluster_id, at=target)
+            served = records.open(
+                snapshot, database, repository=source.repository, cluster_id=source.cluster_id, at=target
+            )
             summary = served.snapshot
             yield OpenedSnapshot(
-                served, summary.id, summary.log_position.time_ms, summary.cluster_id, summary.databases, summary.log_position.index, served.point
+                served,
+                summary.id,
+                summary.log_position.time_ms,
+                summary.cluster_id,
+                summary.databases,
+                summary.log_position.index,
+                served.point,
             )
         return
     # Imported here, because a console on a cluster must start quickly.
@@ -98,7 +108,9 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str, target
     from quiesce_core.repository.targets import resolve_target
 
     repository = open_repository(source.repository)
-    resolved = target and resolve_target(repository, target, snapshot_id=snapshot, cluster_id=source.cluster_id, database=database)
+    resolved = target and resolve_target(
+        repository, target, snapshot_id=snapshot, cluster_id=source.cluster_id, database=database
+    )
     manifest = repository.find_snapshot(resolved.snapshot_id if resolved else snapshot, source.cluster_id)
     pin_errors: list[QuiesceError] = []
     with pin_while_reading(
@@ -109,8 +121,12 @@ def open_snapshot(source: SnapshotLocation, snapshot: str, database: str, target
         yield _open_database(point, manifest.snapshot_id, database, resolved)
 
 
-def _open_database(point: RecoveryPoint, snapshot: str, database: str, resolved: ResolvedTarget | None = None) -> OpenedSnapshot:
+def _open_database(
+    point: RecoveryPoint, snapshot: str, database: str, resolved: ResolvedTarget | None = None
+) -> OpenedSnapshot:
     manifest = point.manifest
     names = [summary.name for summary in manifest.databases]
     position = manifest.log_position
-    return OpenedSnapshot(point.open_database(database), snapshot, position.time_ms, manifest.cluster_id, names, position.index, resolved)
+    return OpenedSnapshot(
+        point.open_database(database), snapshot, position.time_ms, manifest.cluster_id, names, position.index, resolved
+    )

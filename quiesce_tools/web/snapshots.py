@@ -1,6 +1,7 @@
 """Snapshots in the views Data and Query: which ones a user may read, queries on them, and what differs from now.
 
-In a path, `shop@ID@REPOSITORY` stands for database `shop` in a snapshot. The coordinator checks the rights of the user.
+In a path, `shop@ID@REPOSITORY` stands for database `shop` in a snapshot, and `shop@at:TIME@REPOSITORY` for the same
+database at a value of `--at`. The coordinator checks the rights of the user.
 """
 
 from __future__ import annotations
@@ -18,32 +19,38 @@ from quiesce.client.statements import ClientDatabase, StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.records import RID, Record
+from quiesce.records.changes import ChangePosition
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.point_queries import PointView
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json
 from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.web.headlines import Headline, Urgency
 from quiesce_tools.web.requests import WebRequest
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 
 _SEPARATOR = "@"
+_TARGET_PREFIX = "at:"
 # For each record that differs.
 _MAX_FIELDS, _MAX_VALUE_CHARACTERS = 20, 200
 _OVERWRITE = ("--on-conflict", "overwrite")
 
 
 class SnapshotPath(NamedTuple):
-    """A database in a snapshot, and the name of the repository."""
+    """A database in a snapshot or at a target, and the name of the repository."""
 
     database: str
     snapshot_id: str
     repository: str
+    # A value of `--at`. Empty: there is none.
+    at: str = ""
 
     @classmethod
     def parse(cls, text: str) -> SnapshotPath | None:
@@ -51,12 +58,24 @@ class SnapshotPath(NamedTuple):
         parts = text.split(_SEPARATOR)
         if len(parts) not in (1, 3):
             raise InvalidRequest(detail=f"`{text[:200]}` is neither a database nor DATABASE@SNAPSHOT@REPOSITORY")
-        return cls(*parts) if len(parts) == 3 else None
+        if len(parts) == 1:
+            return None
+        database, state, repository = parts
+        if state.startswith(_TARGET_PREFIX):
+            return cls(database, LATEST, repository, state.removeprefix(_TARGET_PREFIX) or "?")
+        return cls(database, state, repository)
+
+    def resolve(self, point: ResolvedTarget | None) -> SnapshotPath:
+        """Return the path that has the position in place of the target."""
+        if point is None:
+            return self
+        return self._replace(snapshot_id=point.snapshot_id, at=str(ChangePosition.from_message(point.position)))
 
     def format_command(self, command: str, *options: str) -> str:
         """Return `quiesce diff` or `quiesce recover` for this database, as a shell takes it."""
         repository = () if self.repository == DEFAULT_REPOSITORY else ("--repository", self.repository)
-        return shlex.join(("quiesce", command, self.snapshot_id, *repository, "--database", self.database, *options))
+        state = ("--at", self.at) if self.at else (self.snapshot_id,)
+        return shlex.join(("quiesce", command, *state, *repository, "--database", self.database, *options))
 
 
 async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, Any]:
@@ -120,7 +139,7 @@ async def compare_with_now(
 
     With `class_name`, return the first records of that class that differ. Otherwise return the counts of all classes.
     """
-    request.read_only = True
+    request.read_only, path = True, path.resolve(database.point)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
         with contextlib.ExitStack() as stack:

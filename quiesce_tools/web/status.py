@@ -27,6 +27,7 @@ from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidRequest, NotAllowed, QuiesceError
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
+from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.text import clock_ms
@@ -214,7 +215,10 @@ class StatusPage:
         path = SnapshotPath.parse(name)
         if path is None:
             return _database_to_json(await session.client.database(name), session.user)
-        return _database_to_json((await self._open_snapshot(request, path)).definition, session.user)
+        opened = await self._open_snapshot(request, path)
+        return _database_to_json(opened.definition, session.user) | {
+            "point": opened.point and point_to_json(opened.point)
+        }
 
     async def _run_query(self, request: WebRequest) -> Response:
         """Run a statement that only reads, and return at most STATUS_ROWS rows."""
@@ -253,7 +257,7 @@ class StatusPage:
         if not self._coordinator:
             raise InvalidRequest(detail="`quiesce web` was started without --coordinator, so it cannot read snapshots")
         return await self._get_snapshot_client(request).open(
-            path.snapshot_id, path.database, repository=path.repository
+            path.snapshot_id, path.database, repository=path.repository, at=path.at or None
         )
 
     def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:

@@ -54,7 +54,7 @@ OTHER_VALUES = {
     "serviceAccount.annotations.role": "bank-role", "settings.QUIESCE_COORDINATOR_LEASE": "77s",
     "bootstrap.recovery.snapshot": "bank-snapshot", "bootstrap.recovery.repository": "offsite",
     "bootstrap.recovery.clusterId": "old-bank", "web.enabled": "true", "web.tlsSecret": "bank-https",
-    "web.names[0]": "bank.example",
+    "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
 }  # fmt: skip
 OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
 WAITING_STATUS, SERVING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE), NodeStatus()
@@ -110,6 +110,12 @@ def test_only_an_installation_with_recovery_has_the_job() -> None:
     assert RESTORE_JOB not in render_cached_chart()
     upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--set", "serviceAccount.create=false")
     assert not {"Job", "ServiceAccount"} & {kind for kind, _ in upgraded}
+
+
+def test_target_alone_starts_a_restore() -> None:
+    objects = render_chart("--set-string", "bootstrap.recovery.before=00000000000000e1")
+    assert "'latest', '--before=00000000000000e1'" in str(objects[RESTORE_JOB])
+    assert "QUIESCE_NODE_AWAIT_RESTORE" in str(objects)
 
 
 def test_nodes_need_different_machines() -> None:

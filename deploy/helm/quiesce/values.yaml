@@ -38,8 +38,12 @@ settings: {}
 bootstrap:
   # Start from a backup. Only `helm install` restores, and only into empty volumes.
   recovery:
-    # An id, or `latest`. Empty: no restore.
+    # An id, or `latest`. Without `snapshot`, `at` and `before`, there is no restore.
     snapshot: ""
+    # With continuous backup: `end`, a time with its zone, or a log position. Quote it.
+    at: ""
+    # Or the id of a statement, for the state before it. Quote it.
+    before: ""
     # `default` for `repository`, or a name in `repositories`.
     repository: default
     # The name or the id of the snapshot's cluster. Empty: `clusterId`.

@@ -13,6 +13,7 @@ from quiesce.client import Client
 from quiesce.errors import DatabasesDiffer, UnknownDatabase
 from quiesce.sql.database_access import DatabaseView
 from quiesce.text import escape_to_single_line, format_amount
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.orientdb import Difference
 from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
@@ -28,7 +29,6 @@ from quiesce_tools.cli.output import Output, pass_output, truncate_cell
 from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80

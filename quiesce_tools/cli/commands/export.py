@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import IO, Any
@@ -16,6 +15,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import InvalidOption
 from quiesce.text import format_amount, format_size
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.orientdb import (
     ExportOptions,
@@ -27,9 +27,6 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.exporter import ExportClient, PointExportClient
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
-from quiesce_core.repository import open_repository
-from quiesce_core.repository.recovery_point import RecoveryPoint
-from quiesce_core.repository.removal import pin_while_reading
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
@@ -37,13 +34,10 @@ from quiesce_tools.cli.options import (
     add_source_options,
     cluster_option,
     find_credentials,
-    require_repository_address,
-    skip_address_resolution,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.transfer_options import add_option_flags, apply_flags
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
@@ -118,6 +112,8 @@ def run_export(
         if snapshot is None:
             report = run_coroutine(export_from_cluster())
         else:
+            # Version 0.2.0 took every value for an address.
+            repository = str(Path(repository).absolute()) if repository and Path(repository).is_dir() else repository
             source = SnapshotLocation(repository, coordinator, cluster_id)
             opened = stack.enter_context(open_snapshot(source, snapshot, name, at))
             print_point(output, opened.point)

@@ -465,7 +465,7 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
 def _format_restore_command(prepared: PreparedRepositories) -> str:
     name, manifest = prepared.find_newest_snapshot()
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
-    return f"quiesce restore {manifest.snapshot_id if manifest else LATEST}{option}"
+    return f"quiesce restore {manifest.snapshot_id if manifest else LATEST} --at end{option}"
 
 
 def _format_policy_command(plan: ClusterPlan) -> str:

@@ -12,6 +12,7 @@ import click
 
 from quiesce.client import Recoveries
 from quiesce.errors import Unavailable
+from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
 from quiesce.v1.recovery_pb2 import (
     RECOVERY_STATE_RUNNING,
@@ -21,6 +22,7 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryReport,
     UploadResponse,
 )
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -46,9 +48,7 @@ from quiesce_tools.cli.part_recovery import (
     selection_to_json,
 )
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, find_passphrase, is_snapshot_file
-from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.json_forms import fields_to_json
 
 # The changes of a part that are shown before the question.
@@ -72,7 +72,9 @@ _PREVIEWED_CHANGES = 10
 @add_yes_option
 @coordinator_option
 @pass_output
-def recover_snapshot(output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], repository: str | None, **options: Any) -> None:
+def recover_snapshot(
+    output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], repository: str | None, **options: Any
+) -> None:
     """Bring a database of a snapshot, or a part of one, into the running cluster.
 
     $ quiesce recover latest --database shop --as shop_yesterday

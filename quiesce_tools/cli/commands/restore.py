@@ -21,12 +21,15 @@ from quiesce.errors import (
     NotAwaitingRestore,
     Unavailable,
 )
+from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_protection
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import build_as_of_address
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.history import Lineage
+from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -46,10 +49,7 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
 from quiesce_tools.cli.snapshot_files import add_passphrase_option, is_snapshot_file, open_user_file
-from quiesce.records.changes import ChangePosition
-from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_tools.json_forms import protection_to_json
 
 if TYPE_CHECKING:
@@ -187,7 +187,9 @@ def restore_snapshot(
                 "Waiting nodes cannot read a file of this machine. Add --data to create the cluster here. Or start "
                 "an empty cluster, and recover each database into it: see `quiesce recover --help`."
             )
-        _restore_into_directories(output, point.repository, point.manifest, None, data, count, host, first_port, options)
+        _restore_into_directories(
+            output, point.repository, point.manifest, None, data, count, host, first_port, options
+        )
     elif data is not None and repository is not None:
         from quiesce_core.repository import open_repository
         from quiesce_core.repository.targets import check_no_later_changes, resolve_target
@@ -283,7 +285,9 @@ def _restore_into_directories(
     new_cluster = f"Cluster {layout.cluster_name} of {format_amount(node_count, 'nodes')}"
     if options.dry_run:
         check_restore_directory(data)
-        summary = RestoreSummary(manifest, check_restorable(repository, manifest, exclusions, until), point, options, plan)
+        summary = RestoreSummary(
+            manifest, check_restorable(repository, manifest, exclusions, until), point, options, plan
+        )
         lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
     else:
         with ExitStack() as stack:

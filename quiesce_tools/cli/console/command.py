@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
@@ -20,7 +21,6 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.snapshot_files import add_passphrase_option
 from quiesce_tools.cli.target_options import add_target_options, choose_source, print_point
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 @click.command(name="console")

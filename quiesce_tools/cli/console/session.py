@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from quiesce.client import Client
 from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
+from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.console_statements import Connect, CreateDatabase, DropDatabase, TransferStatement
@@ -19,9 +20,8 @@ from quiesce.sql.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import ScriptSession
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce.records.changes import ChangePosition
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.snapshot_source import SnapshotLocation, open_snapshot
 
 Result = TypeVar("Result")
@@ -145,7 +145,9 @@ class SnapshotSession(ConsoleSession):
     It raises the errors of `open_snapshot`.
     """
 
-    def __init__(self, source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None) -> None:
+    def __init__(
+        self, source: SnapshotLocation, snapshot: str, database: str, target: RecoveryTarget | None = None
+    ) -> None:
         super().__init__(None, "", "", database)
         self._source = source
         self._cleanup = ExitStack()
@@ -186,7 +188,9 @@ class SnapshotSession(ConsoleSession):
         """Open another database of the same snapshot. If that fails, the session does not change."""
         if database is not None:
             cleanup = ExitStack()
-            self.snapshot = cleanup.enter_context(open_snapshot(self._source, self.snapshot.name, database, self.snapshot.target))
+            self.snapshot = cleanup.enter_context(
+                open_snapshot(self._source, self.snapshot.name, database, self.snapshot.target)
+            )
             previous, self._cleanup = self._cleanup, cleanup
             previous.close()
         super().use_database(database)
@@ -201,4 +205,6 @@ class SnapshotSession(ConsoleSession):
 
 
 def _build_needs_cluster_error() -> StatementNotSupported:
-    return StatementNotSupported(what="This command on a snapshot", instead=": start the console without --snapshot or --at")
+    return StatementNotSupported(
+        what="This command on a snapshot", instead=": start the console without --snapshot or --at"
+    )

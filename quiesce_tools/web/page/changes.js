@@ -53,7 +53,7 @@ function Comparison({ source }) {
     <p class="facts verdict"><${StatusIcon} status=${answer.level} /> <${Message} text=${answer.parts[0]} /></p>
     ${answer.notes.map(([note]) => html`<p class="facts">${note}</p>`)}
     ${classes.length > 0 && html`<div class="scroll"><table class="wide">
-      <${TableHead} names=${["Class", ">In the snapshot", ">Now", ">Removed", ">Changed", ">Added"]} />
+      <${TableHead} names=${["Class", ">Then", ">Now", ">Removed", ">Changed", ">Added"]} />
       <tbody>${classes.map((counts) => html`<tr key=${counts.name}>
         <th scope="row">${counts.is_class ? html`<button type="button" aria-expanded=${counts.name === chosenName}
           onClick=${() => setChosenName(counts.name === chosenName ? undefined : counts.name)}>${counts.name}</button>`

@@ -1,6 +1,7 @@
-// What is in my database? And any query, as a table, as JSON, as a graph, or explained. Now, or in a snapshot.
+// What is in my database? And any query, as a table, as JSON, as a graph, or explained. Now, or in the past.
 //
-// In addresses, a source is a live database, `shop`, or a database in a snapshot: `shop@SNAPSHOT@REPOSITORY`.
+// In addresses, a source is a live database, `shop`, a database in a snapshot, `shop@SNAPSHOT@REPOSITORY`, or one at a
+// time: `shop@at:2026-12-18T09:15:30.000Z@REPOSITORY`. Without `shop`, it is the first live database.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Changes } from "./changes.js";
@@ -13,6 +14,10 @@ const MODES = { table: "Table", json: "JSON", graph: "Graph", explain: "Explain"
 const HIDDEN_FIELDS = new Set(["@type", "@fieldTypes", "@version"]);
 const COLUMN_TITLES = { "@rid": "Record", "@class": "Class" };
 const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+const TIME_PREFIX = "@at:";
+/** Return the time in the suffix of a source, in Unix milliseconds. NaN: it has none. */
+const parseSuffixTime = (suffix) => Date.parse(/^@at:(\d{4}-[^@]*)@/.exec(suffix)?.[1]);
+const describeState = (suffix) => (suffix.startsWith(TIME_PREFIX) ? "at that time" : "in the snapshot");
 const buildSelect = ({ name }) => `SELECT FROM ${/^\w+$/.test(name) ? name : `\`${name}\``}`;
 
 function formatCell(value) {
@@ -72,9 +77,15 @@ function useSources(requested = "") {
   const listing = usePolling("readable-snapshots", 0);
   const snapshots = (listing.data?.snapshots ?? [])
     .map((snapshot) => ({ ...snapshot, suffix: `@${snapshot.id}@${snapshot.repository}` }));
-  const listNames = (wanted) =>
-    (wanted ? snapshots.find((snapshot) => snapshot.suffix === wanted) : databases.data)?.databases ?? [];
-  const name = requested || listNames("")[0] || "";
+  const liveNames = databases.data?.databases ?? [];
+  function listNames(wanted) {
+    if (!wanted) return liveNames;
+    // Only the changes say which databases existed at a time. So all that are known are offered.
+    if (wanted.startsWith(TIME_PREFIX)) return [...new Set([...liveNames, ...snapshots.flatMap((s) => s.databases)])];
+    return snapshots.find((snapshot) => snapshot.suffix === wanted)?.databases ?? [];
+  }
+  const firstName = listNames(requested)[0];
+  const name = /^[^@]/.test(requested) ? requested : firstName ? firstName + requested : "";
   const [database] = name.split("@");
   const suffix = name.slice(database.length);
   /** The source for the values of the menus. A database that did not exist at that time gives way to another one. */
@@ -87,6 +98,13 @@ function useSources(requested = "") {
 
 function SourceMenus({ sources: { listing, snapshots, database, suffix, names, choose }, onChoose }) {
   const isListed = !suffix || snapshots.some((snapshot) => snapshot.suffix === suffix);
+  const timeMs = parseSuffixTime(suffix);
+  const localTime = timeMs ? new Date(timeMs - new Date(timeMs).getTimezoneOffset() * 60_000).toISOString() : "";
+  function chooseTime(event) {
+    const chosen = new Date(event.target.value);
+    const repository = suffix.split("@")[2] ?? snapshots[0].repository;
+    if (chosen.getTime() > 0) onChoose(`${database}${TIME_PREFIX}${chosen.toISOString()}@${repository}`);
+  }
   const unreadable = listing.data?.unreadable ?? [];
   const warning = listing.error ? "The snapshots are not known at the moment."
     : unreadable.length > 0 && `Cannot read the snapshots in: ${unreadable.join(", ")}.`;
@@ -97,10 +115,13 @@ function SourceMenus({ sources: { listing, snapshots, database, suffix, names, c
     ${(snapshots.length > 0 || suffix) && html`<label>As of <select
       onChange=${(event) => onChoose(choose(database, event.target.value))}>
       <option value="" selected=${!suffix}>now</option>
-      ${!isListed && html`<option value=${suffix} selected>snapshot ${suffix.split("@")[1]}</option>`}
+      ${!isListed && html`<option value=${suffix} selected>${suffix.startsWith(TIME_PREFIX)
+        ? "this time" : `snapshot ${suffix.split("@")[1]}`}</option>`}
       ${snapshots.map((snapshot) => html`<option key=${snapshot.id} value=${snapshot.suffix}
         selected=${snapshot.suffix === suffix}>snapshot of ${formatDayAndTime(snapshot.time_ms, true)}</option>`)}
-    </select></label>`}
+    </select></label>
+    <label>Time <input type="datetime-local" step="1" value=${localTime.slice(0, 19)}
+      onChange=${chooseTime} /></label>`}
     ${warning && html`<small>${warning}</small>`}`;
 }
 
@@ -111,6 +132,7 @@ export function DatabaseView({ route: [source, className] }) {
   const schema = usePolling(name ? `database/${encodeURIComponent(name)}` : null, suffix ? 0 : 10);
   const [queryError, setQueryError] = useState();
   const classes = schema.data?.classes ?? [];
+  const point = schema.data?.point;
   const expandedClass = classes.find((schemaClass) => schemaClass.name === className);
   const noDatabase = buildHeadline("note", "There is no database.", ["Create one: `quiesce databases create shop`"]);
   const headline = name ? schema : databases.data ? noDatabase : databases;
@@ -118,8 +140,10 @@ export function DatabaseView({ route: [source, className] }) {
     <${Headline} question=${suffix ? "What was in my database?" : "What is in my database?"} resource=${headline} />
     <div class="choice menus"><${SourceMenus} sources=${sources}
       onChoose=${(chosen) => { location.hash = buildHash("data", chosen); }} /></div>
+    ${point && html`<p class="facts">Log position ${point.position}, from snapshot ${point.snapshot_id}.</p>
+      ${point.warnings.map((text) => html`<p role="alert"><${Message} text=${`Warning: ${text}.`} /></p>`)}`}
     ${suffix && schema.data && html`<${Changes} key=${name} source=${name} records=${schema.data.records} />
-      <h2>Classes in the snapshot</h2>`}
+      <h2>Classes ${describeState(suffix)}</h2>`}
     ${classes.length > 0 && html`<div class="scroll"><table class="wide">
       <${TableHead} names=${["Class", "Extends", ">Records", "Properties", "Indexes"]} />
       <tbody>${classes.map((schemaClass) => html`<tr key=${schemaClass.name}>
@@ -171,7 +195,7 @@ export function QueryView({ route: [source, mode = "table", statement = ""] }) {
     headline = buildHeadline("good", `${formatNumber(outcome.count)} ${noun}${elapsedText}.`);
   }
   return html`
-    <${Headline} question=${`What does this query return${sources.suffix ? " in the snapshot" : ""}?`}
+    <${Headline} question=${`What does this query return${sources.suffix ? ` ${describeState(sources.suffix)}` : ""}?`}
       resource=${headline} />
     <form class="query" ref=${form} onSubmit=${submitQuery}>
       <textarea name="statement" aria-label="Query" rows="3" spellcheck="false" key=${statement}

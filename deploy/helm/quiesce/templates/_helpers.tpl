@@ -27,13 +27,18 @@
 {{- if not .Values.keySecret }}
 {{- $_ := unset $settings "QUIESCE_KEY_FILE" }}
 {{- end }}
-{{- if .Values.bootstrap.recovery.snapshot }}
+{{- if include "quiesce.restores" . }}
 {{- $_ := set $settings "QUIESCE_NODE_AWAIT_RESTORE" "true" }}
 {{- end }}
 {{- if and .Values.web.enabled .Values.web.tlsSecret }}
 {{- $_ := set $settings "QUIESCE_COORDINATOR_WEB_SERVERS" (printf "quiesce-web.%s.svc:2480" .Release.Namespace) }}
 {{- end }}
 {{- toYaml $settings }}
+{{- end }}
+
+{{- /* Not empty if `bootstrap.recovery` names something to restore. */}}
+{{- define "quiesce.restores" }}
+{{- with .Values.bootstrap.recovery }}{{ if or .snapshot .at .before }}true{{ end }}{{ end }}
 {{- end }}
 
 {{- /* The part of a pod's spec that is the same for the restore and for the web server: no privileges. */}}

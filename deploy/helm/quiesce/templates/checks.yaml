@@ -2,6 +2,9 @@
 Refuses what the schema cannot, before any object is changed. Otherwise an upgrade would fail halfway.
 */ -}}
 {{- with .Values.bootstrap.recovery }}
+{{- if and .at .before }}
+{{- fail "bootstrap.recovery: give `at` or `before`, not both." }}
+{{- end }}
 {{- if not (or (eq .repository "default") (hasKey $.Values.repositories .repository)) }}
 {{- fail (printf "bootstrap.recovery.repository: `%s` is neither `default` nor a name in `repositories`." .repository) }}
 {{- end }}
@@ -12,8 +15,8 @@ Refuses what the schema cannot, before any object is changed. Otherwise an upgra
 {{- if ne .QUIESCE_NODE_CLUSTER_ID (include "quiesce.text" $.Values.clusterId) }}
 {{- fail (printf "clusterId: the cluster has the name `%s`, which cannot change. Keep this value, or install a new release." .QUIESCE_NODE_CLUSTER_ID) }}
 {{- end }}
-{{- if and $.Values.bootstrap.recovery.snapshot (not .QUIESCE_NODE_AWAIT_RESTORE) }}
-{{- fail "bootstrap.recovery: only `helm install` restores. Remove the value. If the pods wait for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore latest" }}
+{{- if and (include "quiesce.restores" $) (not .QUIESCE_NODE_AWAIT_RESTORE) }}
+{{- fail "bootstrap.recovery: only `helm install` restores. Remove the value. If the pods wait for a restore, run: kubectl exec deployment/quiesce-coordinator -- quiesce restore --at end" }}
 {{- end }}
 {{- end }}
 

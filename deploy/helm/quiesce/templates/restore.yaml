@@ -3,7 +3,7 @@ Only the installation has this Job, and the first upgrade deletes it. So no upgr
 It is no hook: with --wait, Helm would first wait for the nodes, and the nodes wait for this Job.
 */ -}}
 {{- $recovery := .Values.bootstrap.recovery }}
-{{- if and $recovery.snapshot .Release.IsInstall }}
+{{- if and (include "quiesce.restores" .) .Release.IsInstall }}
 apiVersion: batch/v1
 kind: Job
 metadata: {name: quiesce-restore, namespace: {{ quote .Release.Namespace }}}
@@ -21,7 +21,13 @@ spec:
         command:
         - python3
         - /etc/quiesce/restore.py
-        - {{ quote $recovery.snapshot }}
+        - {{ quote ($recovery.snapshot | default "latest") }}
+        {{- with $recovery.at }}
+        - {{ printf "--at=%s" (include "quiesce.text" .) | quote }}
+        {{- end }}
+        {{- with $recovery.before }}
+        - {{ printf "--before=%s" . | quote }}
+        {{- end }}
         - --cluster-id={{ include "quiesce.text" ($recovery.clusterId | default .Values.clusterId) }}
         - --repository={{ $recovery.repository }}
         envFrom:

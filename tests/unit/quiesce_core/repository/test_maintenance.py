@@ -9,6 +9,7 @@ import pytest
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.orientdb.exporter import PointExportClient
 from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository.check import check_repository
 from quiesce_core.repository.copying import copy_snapshot
@@ -133,7 +134,8 @@ def test_a_copy_keeps_objects_that_were_garbage_in_the_target(repository: Reposi
 
 
 async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Repository) -> None:
-    contents = RecoveryPoint(repository, repository.read_manifest("s4"))
+    point = RecoveryPoint(repository, repository.read_manifest("s4"))
+    contents = PointExportClient(point.open_database("world"), point.position.log_index)
     messages = [ScanResponse.FromString(message) async for message in contents.scan_packed("world")]
     definition, records = messages[0].database, [record for message in messages for record in message.records]
     assert {cluster.name: cluster.records for cluster in definition.clusters} == {"default": 44, "city": 40}
@@ -141,7 +143,7 @@ async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Reposi
     assert len(records) == 84
     assert records[1].body == b'{"n":1}' * 100
     with pytest.raises(UnknownDatabase):
-        _ = [message async for message in contents.scan_packed("nope")]
+        point.open_database("nope")
 
 
 def test_progress_of_a_check_ends_at_its_total(tmp_path: Path) -> None:

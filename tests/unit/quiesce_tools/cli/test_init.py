@@ -252,7 +252,7 @@ def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: p
 
 
 def test_name_of_a_repository_is_not_taken_for_a_directory(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["export", "shop", "--snapshot", "latest", "--repository", "default"]) == 2
+    assert run(["restore", "latest", "--data", "restored", "--repository", "default"]) == 2
     assert "needs the address" in capsys.readouterr().err
 
 
