@@ -368,7 +368,7 @@ class DatabaseNotInSnapshot(UnknownDatabase):
 
 class DatabaseNotAtPoint(DatabaseNotInSnapshot):
     """There was no database `{database}` at log position {position}. If it was dropped, choose an earlier time, or use
-    `--before` with the statement that `quiesce history --help` helps you find.
+    `--before` with the statement that has dropped it.
     """
 
 

@@ -160,24 +160,24 @@ def load_store(data: DataDirectory, load: SnapshotLoad, node_id: int, *, with_us
 
     Raises what `restore_node` raises.
     """
-    repository, manifest = load.point.repository, load.point.manifest
+    snapshot, manifest = load.point.snapshot, load.point.manifest
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
     load.progress.node_id = node_id
     # A drill loads no users, but must notice if a restore could not.
-    snapshot_accounts = read_restored_accounts(repository, manifest, load.progress.exclusions)
+    snapshot_accounts = read_restored_accounts(load.point.repository, snapshot, load.progress.exclusions)
     accounts = snapshot_accounts if with_users else []
     loader = StoreLoader(data.store, manifest.source.next_database if manifest.source else 1)
     try:
         loader.add_accounts(accounts)
         load.run(loader)
-        if manifest.policies is not None or manifest.repositories:
+        if snapshot.policies is not None or snapshot.repositories:
             # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
             used_ids = {database.id for database in manifest.databases}
-            load_system_database(loader, manifest, min(set(range(1, len(used_ids) + 2)) - used_ids))
+            load_system_database(loader, snapshot, min(set(range(1, len(used_ids) + 2)) - used_ids))
         load.report_index_progress(0)
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
         # The report is about the snapshot's databases. Each document of `system` has one entry.
-        load.report_index_progress(entries - len(manifest.policies or ()) - len(manifest.repositories or ()))
+        load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
     except UnfitIndex as error:
         option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
         raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None

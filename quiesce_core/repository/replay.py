@@ -158,7 +158,7 @@ class ChangeReplay:
     def finish(self, until: ChangePosition) -> Manifest:
         """Make the changes readable, and return the manifest that describes the state at this position.
 
-        It names no objects, and its content id is zeros. Users and policies are those of the snapshot.
+        Its content id is zeros. It lacks the packs, the policies and the repositories, so it fits into any message.
         """
         self._spill()
         snapshot, databases = self._snapshot, sorted(self.databases.values(), key=lambda database: database.name)
@@ -173,6 +173,10 @@ class ChangeReplay:
             content_id=NO_DIGEST,
             records_checksum="",
             packs=[],
+            policies=None,
+            repositories=[],
+            unrelated_clusters=[],
+            abandoned_snapshots=[],
             databases=summaries,
             totals=replace(snapshot.totals, records=sum(summary.records for summary in summaries)),
             source=SourceState(

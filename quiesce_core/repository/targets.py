@@ -253,7 +253,7 @@ class _Timeline:
 def _describe_nearest(timelines: Sequence[_Timeline], target: RecoveryTarget) -> str:
     """Return why a target is in no range, and the options that choose the nearest points."""
     if target.HasField("before_statement"):
-        return "the archive has no such statement. See `quiesce history --help`. A new statement needs a few seconds"
+        return "the archive has no statement with this id. A new statement needs a few seconds to get there"
     ranges = [span for timeline in timelines for span in timeline.ranges]
     gaps = [gap for timeline in timelines for gap in timeline.gaps]
     is_before: Callable[[ChangePosition, int], bool] = (

@@ -88,12 +88,12 @@ class RestoreSummary:
         return sum(database.records for database in self._list_databases())
 
     def _list_policy_names(self) -> list[str]:
-        return [policy.name for policy in self.manifest.policies or []]
+        return [policy.name for policy in self.snapshot.policies or []]
 
     def _format_policies(self) -> str:
-        if self.manifest.policies is None:
+        if self.snapshot.policies is None:
             return "The snapshot does not contain the policies of the old cluster. Create them again."
-        if not self.manifest.policies:
+        if not self.snapshot.policies:
             return "The old cluster had no policies."
         names = escape_to_single_line(", ".join(self._list_policy_names()))
         if self.options.dry_run:

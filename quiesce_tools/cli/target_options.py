@@ -38,14 +38,14 @@ def add_target_options(function: Command) -> Command:
         multiple=True,
         type=_build_type("time", parse_target),
         metavar="TIME",
-        help='State at a time, "10 minutes ago", a log position, or `end`.',
+        help='Time, "10 minutes ago", position or `end`.',
     )
     @click.option(
         "--before",
         multiple=True,
         type=_build_type("statement", parse_statement_target),
         metavar="STATEMENT",
-        help="State before a statement of `quiesce history`.",
+        help="State before the statement with this id.",
     )
     @functools.wraps(function)
     def join_targets(*args: Any, at: tuple[RecoveryTarget], before: tuple[RecoveryTarget], **options: Any) -> Any:

@@ -211,7 +211,7 @@ def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
     words = run_script(*process(RESTORE_JOB, *OTHER_OPTIONS))
     assert words[:2] == ["quiesce", "restore"]
     values = parsed(restore_snapshot, words[2:], {})
-    assert (values["snapshot_id"], values["repository"], values["cluster_id"]) == (
+    assert (values["snapshot"], values["repository"], values["cluster_id"]) == (
         "bank-snapshot",
         "offsite",
         "old-bank",

@@ -61,7 +61,7 @@ _PREVIEWED_CHANGES = 10
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
 )
 @click.option("--as", "target", default="", metavar="NAME", help="Its name in the cluster (default: the same).")
-@click.option("--replace", is_flag=True, help="Take the name of a database, which stays under another name.")
+@click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
 @add_target_options
 @add_part_options
 @click.option("--repository", type=NAMED_REPOSITORY, metavar="NAME", help="A repository of the coordinator.")
