@@ -85,6 +85,8 @@ class NodeConfig:
     disk_reserve: int | None
     # Bytes. None: half of the reserve, 512 MiB at most.
     disk_ballast: int | None
+    # Bytes. None: the default, which depends on the size of the disk.
+    change_log_limit: int | None
     drain_grace: float
     stop_grace: float
 
@@ -123,6 +125,13 @@ def _parse_rate(key: str, value: object) -> int:
     if 0 < bytes_per_s < _MIN_RATE:
         raise InvalidConfiguration(detail=f"{key}: {value} is less than {format_size(_MIN_RATE)} per second")
     return bytes_per_s
+
+
+def _parse_change_log_limit(key: str, value: object) -> int | None:
+    limit_bytes = _parse_optional_size(key, value)
+    if limit_bytes == 0:
+        raise InvalidConfiguration(detail=f"{key}: it must be more than 0")
+    return limit_bytes
 
 
 def _parse_optional_size(key: str, value: object) -> int | None:
@@ -189,6 +198,11 @@ KEYS = (
     ConfigKey(
         "disk_ballast", _parse_optional_size, "",
         "Size of a file that the node removes if its disk is full.  [default: 512MiB, or half of a smaller reserve]",
+        SIZE, rare=True,
+    ),
+    ConfigKey(
+        "change_log_limit", _parse_change_log_limit, "",
+        "Size of the change log above which its oldest changes are lost.  [default: 8GiB, or a tenth of the disk]",
         SIZE, rare=True,
     ),
     ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION,

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -34,6 +36,7 @@ from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.service.audit import AuditService
 from nodes.service.ballast import Ballast, free_space_for_start, wait_for_free_space
+from nodes.service.changes import ChangeLogTrimmer, ChangesService
 from nodes.service.compactor import Compactor
 from nodes.service.databases import DatabasesService, run_index_builds
 from nodes.service.free_space import FreeSpaceMonitor
@@ -63,8 +66,16 @@ from quiesce import __version__
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
+from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
-from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1 import (
+    access_pb2_grpc,
+    audit_pb2_grpc,
+    change_pb2_grpc,
+    database_pb2_grpc,
+    node_pb2_grpc,
+    record_pb2_grpc,
+)
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
@@ -75,6 +86,7 @@ from quiesce_core.server.server import RpcServer
 _POLL_INTERVAL_S = 0.1
 _WARNING_INTERVAL_S = 10.0
 # Threads for long reads. Short reads run on the event loop. More threads would only wait for the interpreter lock.
+_CHANGES = "quiesce.v1.Changes"
 _READ_THREADS = 4
 _CANCEL_GRACE_S = 0.5
 _MIN_WORKSPACE_BYTES = 4 << 20
@@ -177,6 +189,10 @@ async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: 
 
 def _get_reserve_bytes(config: NodeConfig) -> int:
     return compute_default_reserve_bytes(config.data) if config.disk_reserve is None else config.disk_reserve
+
+
+def _compute_default_change_log_limit(data: Path) -> int:
+    return min(CHANGE_LOG_BYTES, shutil.disk_usage(data).total // 10) or CHANGE_LOG_BYTES
 
 
 def _compute_workspace_bytes(config: NodeConfig) -> int:
@@ -300,6 +316,7 @@ class RunningNode:
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
         self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
+        change_log_limit_bytes = config.change_log_limit or _compute_default_change_log_limit(data.path)
         self._free_space = FreeSpaceMonitor(
             node_id=identity.node_id,
             path=data.path,
@@ -308,6 +325,14 @@ class RunningNode:
             consensus=self._consensus,
             serving_control=self._serving_control,
             count_dropped_databases=lambda: self._state.store.state.dropped_databases,
+            change_log_limit_bytes=change_log_limit_bytes,
+        )
+        self._trimmer = ChangeLogTrimmer(
+            self._consensus,
+            self._state.store,
+            proposals,
+            limit_bytes=change_log_limit_bytes,
+            refuses_writes=self._free_space.refuses_writes,
         )
         proposals.admit_command = self._free_space.admit_command
         reads = ViewProvider(self._consensus, self._state)
@@ -354,7 +379,7 @@ class RunningNode:
             max_calls=config.max_requests,
             refusal=self._calls.build_overloaded_error,
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
-            packed={f"/{RECORDS}/Scan"},
+            packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", f"/{_CHANGES}/WatchAll"},
             latencies={
                 f"/{RECORDS}/Get": latencies.reads,
                 f"/{RECORDS}/Lookup": latencies.reads,
@@ -368,6 +393,16 @@ class RunningNode:
         users = UsersService(self._calls, tokens, proposals, self._state)
         access_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit_pb2_grpc.add_AuditServicer_to_server(AuditService(self._calls, reads, proposals), clients)
+        changes = ChangesService(
+            self._calls,
+            self._consensus,
+            self._state,
+            proposals,
+            self._read_executor,
+            get_limit_bytes=self._trimmer.get_limit_bytes,
+            stall_s=config.scan_stall,
+        )
+        change_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = tokens.authenticate
         # Not limited like the calls of clients: a node under load must still answer `Status`, and it must be possible
@@ -386,7 +421,7 @@ class RunningNode:
         await self._set_health(False)
         await self._consensus.start()
         self._peer_server.set_handlers(self._consensus.peer_handlers)
-        await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", NODE])
+        await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE])
         await self._server.set_serving("", True)
         _log.info(
             "listening",
@@ -422,6 +457,7 @@ class RunningNode:
             HeapTrimmer().run(),
             self._free_space.run(),
             self._compactor.run(),
+            self._trimmer.run(),
             self._verification.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),

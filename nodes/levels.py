@@ -27,6 +27,8 @@ PUT_LEVEL = 3
 RECOVERY_LEVEL = 3
 # From this level on, the log may contain the id of the database that a write expects.
 DATABASE_ID_LEVEL = 3
+# From this level on, the change log can be turned on, and the log may contain users and statement ids.
+CHANGE_LOG_LEVEL = 3
 # The minimum levels of the kinds of commands. Version 0.1.0 has all others.
 _COMMAND_LEVELS = {
     "hold_level": 2,
@@ -36,6 +38,9 @@ _COMMAND_LEVELS = {
     "rebuild_index": UNICODE_LEVEL,
     "set_key_owners": RECOVERY_LEVEL,
     "publish_recovered": RECOVERY_LEVEL,
+    "set_change_log": CHANGE_LOG_LEVEL,
+    "record_archived": CHANGE_LOG_LEVEL,
+    "trim_changes": CHANGE_LOG_LEVEL,
 }
 
 

@@ -86,6 +86,13 @@ RECOVERY_STEP_BYTES = 4 * MEBIBYTE
 RECOVERY_WRITE_ATTEMPTS = 30
 # The unique keys that pass from one record to another in a part that needs several writes. Each takes about 700 bytes.
 RECOVERY_KEY_HANDOVERS = 200_000
+# The change log: its default size on a large disk, and its size after full disks have refused writes for 30 s.
+CHANGE_LOG_BYTES = 8_192 * MEBIBYTE
+CHANGE_LOG_FULL_DISK_BYTES = 16 * MEBIBYTE
+# Seconds for which the change log keeps archived changes, for watches.
+CHANGE_LOG_KEPT_S = 3_600
+# The watches of clients at one node.
+WATCHES = 32
 # The id of a request that can be repeated safely.
 REQUEST_ID_CHARACTERS = 100
 

@@ -35,7 +35,7 @@ _KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
 _PROGRESS_EVERY = 4096
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
-    keys.CHECKSUMMED_FROM, keys.DIVERGED,
+    keys.CHECKSUMMED_FROM, keys.DIVERGED, keys.CHANGE_LOG,
 )  # fmt: skip
 IdPair = tuple[int, int]
 

@@ -255,13 +255,14 @@ class Consensus:
         change = self._build_membership_event(proposal, command) if command.HasField("change_membership") else None
         return (await self._submit_and_await_outcomes(proposal, timeout_s, change))[0]
 
-    async def propose_writes(self, writes: Sequence[bytes], *, time_ms: int, timeout_s: float) -> Sequence[Outcome]:
+    async def propose_writes(self, writes: Sequence[bytes], header: Command, *, timeout_s: float) -> Sequence[Outcome]:
         """Apply independent writes, given as encoded WriteRequests. Return their outcomes in the same order.
 
-        They share a log entry. So an error, as of `propose`, is the same for all.
+        They share a log entry. So an error, as of `propose`, is the same for all. `header` has the other fields
+        of their commands, and gets the `proposal_id`.
         """
-        proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
-        command_prefix = Command(proposal_id=proposal_id, time_ms=time_ms).SerializeToString()
+        proposal_id = header.proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
+        command_prefix = header.SerializeToString()
         commands = [
             encode_protobuf_field(
                 LogEntry.COMMANDS_FIELD_NUMBER,
@@ -518,6 +519,11 @@ class Consensus:
     def get_peers_without_reserve(self) -> Collection[int]:
         """Return the other voters that have reported that their reserve is used up."""
         return {node for node, state in self._peers.disk_states.items() if state.reserve_exhausted} & self._peers.voters
+
+    def list_change_log_limits(self) -> list[int]:
+        """Return the limits for the change log that the other members have reported, in bytes."""
+        members, states = self.get_member_addresses(), self._peers.disk_states
+        return [state.change_log_limit for node, state in states.items() if node in members and state.change_log_limit]
 
     def get_leader_disk_state(self) -> DiskState:
         """Return what the leader has reported about its disk. The default if there is none, or if this node leads."""

@@ -51,6 +51,7 @@ class DiskState(NamedTuple):
     refuses_writes: bool = False
     dropped_databases: int = 0
     reserve_exhausted: bool = False
+    change_log_limit: int = 0
 
 
 class Peers:
@@ -344,7 +345,11 @@ class PeerService:
                 # The sender may have been removed since its last message.
                 self._check_caller(caller)
                 disk_state = DiskState(
-                    batch.disk_full, batch.refuses_writes, batch.dropped_databases, batch.reserve_exhausted
+                    batch.disk_full,
+                    batch.refuses_writes,
+                    batch.dropped_databases,
+                    batch.reserve_exhausted,
+                    batch.change_log_limit,
                 )
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 messages = list(batch.messages)

@@ -19,8 +19,13 @@ from nodes.data_directory import DataDirectory
 from nodes.service.ballast import Ballast
 from nodes.service.requests import ReadCall
 from nodes.service.watermark import Watermark
-from nodes.store.compaction import estimate_compaction_bytes, estimate_dropped_bytes, find_dropped_ranges
-from nodes.store.engine import FAMILIES, Engine, KeyRange, Table
+from nodes.store.compaction import (
+    estimate_compaction_bytes,
+    estimate_dropped_bytes,
+    find_dropped_ranges,
+    find_trimmed_ranges,
+)
+from nodes.store.engine import CHANGES, FAMILIES, Engine, KeyRange, Table
 from nodes.store.store import Store
 from quiesce.errors import QuiesceError
 from quiesce.limits import MEBIBYTE
@@ -168,9 +173,12 @@ class Compactor:
             self._dropped[key_range], self._needs_flush = sequence, True
 
     def _add_leftover_ranges(self, engine: Engine) -> None:
+        state = self._store.state
+        key_ranges = find_trimmed_ranges(engine.list_tables(CHANGES), state.change_log)
         for family in FAMILIES:
-            for key_range in find_dropped_ranges(family, engine.list_tables(family), self._store.state.databases):
-                self._dropped.setdefault(key_range, engine.get_oldest_view_sequence())
+            key_ranges |= find_dropped_ranges(family, engine.list_tables(family), state.databases)
+        for key_range in key_ranges:
+            self._dropped.setdefault(key_range, engine.get_oldest_view_sequence())
 
     def _compact_dropped_ranges(self, engine: Engine) -> None:
         table_bytes = sum(

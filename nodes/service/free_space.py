@@ -34,6 +34,7 @@ class FreeSpaceMonitor:
 
     Args:
         count_dropped_databases: returns how many databases were ever dropped in the applied state.
+        change_log_limit_bytes: reported to the other nodes with the state of the disk.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class FreeSpaceMonitor:
         consensus: Consensus,
         serving_control: ServingControl,
         count_dropped_databases: Callable[[], int],
+        change_log_limit_bytes: int = 0,
     ) -> None:
         self._node_id = node_id
         self._path = path
@@ -54,6 +56,7 @@ class FreeSpaceMonitor:
         self._consensus = consensus
         self._serving_control = serving_control
         self._count_dropped_databases = count_dropped_databases
+        self._change_log_limit_bytes = change_log_limit_bytes
         # The voters whose full disks keep a majority from storing writes, as text. Empty: there are none.
         self._full_majority = ""
         # Likewise, for the commands that may use the reserve.
@@ -90,14 +93,21 @@ class FreeSpaceMonitor:
             watermark.pending_bytes -= size_bytes
             watermark.count_written_bytes(size_bytes)
 
+    def refuses_writes(self) -> bool:
+        """Return whether this node refuses the writes of clients, because its disk or those of a majority are full."""
+        return self._watermark.full or bool(self._full_majority)
+
     def exchange_disk_state(self) -> None:
         """Report the state of this disk to the other nodes, and apply what they have reported."""
         watermark, dropped_databases = self._watermark, self._count_dropped_databases()
         self._full_majority = self._describe_full_majority(self._consensus.get_peers_with_full_disk())
         self._exhausted_majority = self._describe_full_majority(self._consensus.get_peers_without_reserve())
-        refuses_writes = watermark.full or bool(self._full_majority)
         is_exhausted = watermark.free < watermark.floor
-        self._consensus.report_disk_state(DiskState(watermark.full, refuses_writes, dropped_databases, is_exhausted))
+        self._consensus.report_disk_state(
+            DiskState(
+                watermark.full, self.refuses_writes(), dropped_databases, is_exhausted, self._change_log_limit_bytes
+            )
+        )
         # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.
         leader = self._consensus.get_leader_disk_state()
         watermark.awaits_drop = leader.dropped_databases > dropped_databases

@@ -24,6 +24,7 @@ from nodes.service.watermark import Watermark
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.leases import SOFT_DRAIN_LEVEL
+from nodes.store.change_log import build_change_log_status
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotAwaitingRestore, ReplicaDiverged
 from quiesce.limits import DRAIN_WATCHES
 from quiesce.text import clock_ms
@@ -115,6 +116,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             allows_soft_drain=self.state.level.level >= SOFT_DRAIN_LEVEL,
             diverged_nodes=list_diverged_members(self.state.store.state),
             has_checksums=self.state.store.state.has_checksums,
+            change_log=build_change_log_status(self.state.store.state.change_log),
         )
 
     async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:

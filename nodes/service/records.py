@@ -36,6 +36,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import LARGE_RESPONSES, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
+from quiesce.v1.change_pb2 import WatchToken
 from quiesce_core.server.access import CALLER, Authorizer
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -105,9 +106,8 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             except BaseException:
                 view.close()
                 raise
-            await stream_messages(
-                context, view, generate_scan_responses(view, request, database), self._threads, self._scan_stall_s
-            )
+            responses = generate_scan_responses(view, request, database, self._views.build_watch_token(view))
+            await stream_messages(context, view, responses, self._threads, self._scan_stall_s)
 
     async def ScanIndex(self, request: record_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the entries of an index from one view."""
@@ -259,7 +259,10 @@ def select_clusters_to_scan(
 
 
 def generate_scan_responses(
-    view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
+    view: StoreView,
+    request: record_pb2.ScanRequest,
+    database: database_pb2.Database,
+    watch_token: WatchToken | None = None,
 ) -> Generator[bytes]:
     """Yield the answers to a scan as encoded ScanResponse messages. There is at least one, even without records.
 
@@ -268,8 +271,9 @@ def generate_scan_responses(
     """
     limit = get_max_response_bytes(request)
     header = record_pb2.ScanResponse(index=view.index).SerializeToString()
-    definition = strip_definition_if_too_large(database, limit - len(header) - _FIELD_BYTES)
-    parts = [record_pb2.ScanResponse(index=view.index, database=definition).SerializeToString()]
+    opening = record_pb2.ScanResponse(index=view.index, watch_token=watch_token)
+    opening.database.CopyFrom(strip_definition_if_too_large(database, limit - opening.ByteSize() - _FIELD_BYTES))
+    parts = [opening.SerializeToString()]
     first, count, size = True, 0, len(parts[0])
     if size > limit:
         raise MaxResponseBytesExceeded(limit=limit)

@@ -27,7 +27,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from nodes.levels import set_and_check_level
+from nodes.levels import CHANGE_LOG_LEVEL, set_and_check_level
 from nodes.raft import Consensus
 from nodes.service.serving import GateState, ServingGate
 from nodes.state import ReplicatedState
@@ -70,6 +70,8 @@ _LONG_READ_S = 0.2
 _POLL_INTERVAL_S = 0.005
 # The clocks of the majority are asked this often. In between, the log clock continues by itself.
 _CLOCK_SYNC_INTERVAL_S = 0.05
+# If log time is less far ahead of the clocks, it counts as calendar time.
+_MIN_CLOCK_LEAD_MS = 250
 # If this node does not know a token, it may be new, and the node asks the leader. Maximum number of such questions at
 # the same time.
 _MAX_TOKEN_REFRESHES = 20
@@ -120,7 +122,7 @@ class ClientCalls:
         # The running reads, by the timeout that can end them.
         self.reads: set[asyncio.Timeout] = set()
         self._node_id = node_id
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
         self._other_addresses = other_addresses
         self._has_leader = has_leader
         self._on_damage = on_damage
@@ -137,8 +139,8 @@ class ClientCalls:
             WrongCluster: the caller names another cluster.
         """
         for key, value in context.invocation_metadata() or ():
-            if key == CLUSTER_ID_KEY and value != self._cluster_id:
-                raise WrongCluster(actual=self._cluster_id, expected=value)
+            if key == CLUSTER_ID_KEY and value != self.cluster_id:
+                raise WrongCluster(actual=self.cluster_id, expected=value)
 
     def admit_change(self, context: Context, request: Message) -> float:
         """Admit a call that proposes a command. Return the number of seconds that it may wait.
@@ -475,13 +477,15 @@ class Proposer:
             DeadlineExceeded, OutcomeUnknown: the command may take effect.
             QuiesceError: the state machine refused the command for this reason.
         """
-        proposed = peer_pb2.Command(time_ms=self._clock.now_ms(), **command)
+        proposed = self._build_command(**command)
         self.check_level(proposed)
         may_use_reserve = not _BACKUP_COMMANDS.isdisjoint(command) or SYSTEM in (
             proposed.create_database.name,
             proposed.alter_schema.database,
         )
-        needs_space = may_use_reserve or not _SPACE_CONSUMING_COMMANDS.isdisjoint(command)
+        needs_space = (
+            may_use_reserve or not _SPACE_CONSUMING_COMMANDS.isdisjoint(command) or proposed.set_change_log.enabled
+        )
         with self.admit_command(proposed.ByteSize(), may_use_reserve) if needs_space else nullcontext():
             return raise_on_failure(await self._consensus.propose(proposed, timeout_s=timeout_s))
 
@@ -495,7 +499,20 @@ class Proposer:
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
         with self.admit_command(sum(map(len, writes)), may_use_reserve):
-            return await self._consensus.propose_writes(writes, time_ms=self._clock.now_ms(), timeout_s=timeout_s)
+            return await self._consensus.propose_writes(writes, self._build_command(), timeout_s=timeout_s)
+
+    def _build_command(self, **fields: Any) -> peer_pb2.Command:
+        """Return a command with the time, and with what the change log needs: the user, and the calendar time."""
+        command = peer_pb2.Command(time_ms=self._clock.now_ms(), **fields)
+        # Also while the change log is off: a command that is on its way may turn it on.
+        if self.has_level(CHANGE_LOG_LEVEL):
+            if (caller := CALLER.get()) is not None:
+                command.user = caller.name
+            # Delayed messages make the other clocks look late. So this node's clock must agree that log time is ahead.
+            if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:
+                lead_ms = command.time_ms - self.calendar_ms()
+                command.clock_lead_ms = lead_ms if lead_ms > _MIN_CLOCK_LEAD_MS else 0
+        return command
 
 
 def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:

@@ -17,7 +17,8 @@ from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
 from quiesce.errors import DatabaseImporting, DeadlineExceeded, MaxResponseBytesExceeded, ScanStalled, ViewClosed
 from quiesce.limits import VIEW_S
-from quiesce.v1 import database_pb2, record_pb2
+from quiesce.records.changes import WatchToken
+from quiesce.v1 import change_pb2, database_pb2, record_pb2
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 
@@ -60,7 +61,9 @@ class OpenViews:
             view_id = 1 + secrets.randbelow((1 << 63) - 1)
             try:
                 database = get_online_database(view, request.database)
-                response = record_pb2.OpenViewResponse(index=view.index, view=view_id, database=database)
+                response = record_pb2.OpenViewResponse(
+                    index=view.index, view=view_id, database=database, watch_token=self.build_watch_token(view)
+                )
                 if response.ByteSize() > (limit := get_max_response_bytes(request)):
                     raise MaxResponseBytesExceeded(limit=limit)
                 self._shared_views[view_id] = shared_view
@@ -69,6 +72,11 @@ class OpenViews:
             finally:
                 self._shared_views.pop(view_id, None)
                 shared_view.close()
+
+    def build_watch_token(self, view: StoreView) -> change_pb2.WatchToken | None:
+        """Return the token from which a watch continues after a view, or None if the change log is off."""
+        position = view.watch_position
+        return None if position is None else WatchToken(self._calls.cluster_id, position).to_message()
 
     @contextlib.asynccontextmanager
     async def acquire_view(self, request: ReadRequest, context: Context) -> AsyncIterator[StoreView]:

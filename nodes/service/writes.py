@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Executor
 
-from nodes.levels import DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
+from nodes.levels import CHANGE_LOG_LEVEL, DATABASE_ID_LEVEL, PUT_LEVEL, TEMPORARY_IDS_LEVEL
 from nodes.service.requests import ClientCalls, Proposer, ViewProvider, get_remaining_timeout_s, raise_on_failure
 from nodes.service.validation import check_index_key_bytes, may_exceed_index_key_limit, validate_and_encode_write
 from nodes.state.writes import check_database_id
@@ -72,6 +72,8 @@ class WriteHandler:
             if (schema := self._reads.find_schema(request.database)) is not None:
                 check_database_id(request, schema)
             request.database_id = 0
+        if request.statement_id and not self._proposals.has_level(CHANGE_LOG_LEVEL):
+            request.statement_id = 0
         encoded = validate_and_encode_write(request)
         # Each temporary id contains these bytes. The search is much faster than the loop over the operations.
         if b":-" in encoded and any(operation.create.temporary_id for operation in request.operations):

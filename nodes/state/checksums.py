@@ -1,4 +1,4 @@
-"""Computes the first rolling checksums of a store, in steps. Then each write updates them: see `WriteSet.commit`.
+"""Computes the first rolling checksums of a store, in steps. Then each write updates them: see `WriteSet.finish`.
 
 The steps go from the last record to the first. So they end, however many records are added meanwhile. See
 docs/decisions/0084-rolling-checksums.md.

@@ -17,10 +17,11 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, checksums, databases, divergence, leases, membership, rebuilds, recovery
+from nodes.state import audit, change_log, checksums, databases, divergence, leases, membership, rebuilds, recovery
 from nodes.state.sessions import encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
+from nodes.store.engine import INDEXES
 from quiesce.errors import (
     InvalidRequest,
     LeaseInUse,
@@ -31,6 +32,7 @@ from quiesce.errors import (
     UserChanged,
 )
 from quiesce.limits import USERS
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce.v1.peer_pb2 import (
     Account,
@@ -43,7 +45,6 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
-from quiesce.v1.record_pb2 import WriteRequest
 
 _MAX_LOG_TIME_MS = (1 << 63) - 1
 # Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
@@ -69,7 +70,7 @@ _DETERMINISTIC_EXCEPTIONS = (
 _DIRECT_STORE_COMMANDS = frozenset(
     {
         "alter_schema", "build_index", "compute_checksums", "drop_database", "publish_database", "publish_recovered",
-        "rebuild_index",
+        "rebuild_index", "set_change_log", "set_key_owners", "trim_changes",
     }
 )  # fmt: skip
 _log = structlog.get_logger(__name__)
@@ -90,6 +91,10 @@ class CommandPosition:
     # Whether an earlier command of the same entry requests a lease.
     after_drain: bool = False
 
+    def to_change_position(self) -> ChangePosition:
+        """Return the same place as the change log names it."""
+        return ChangePosition(self.index, self.number)
+
 
 def apply_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
     """Apply a command.
@@ -103,9 +108,10 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
     if kind in _DIRECT_STORE_COMMANDS:
         working.flush(commands_done=position.number)
     _advance_log_time(working, command.time_ms)
+    change_log.advance_time(working, command)
     try:
         if kind == "write":
-            return _apply_write_command(working, command.write, position)
+            return _apply_write_command(working, command, position)
         if kind == "open_session":
             # Commands of one entry share its index, so the number is part of the id.
             session_id = (position.index << 16) + position.number
@@ -134,8 +140,16 @@ def _log_unexpected_fault(position: CommandPosition, error: Exception) -> Quiesc
 
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
     working.begin_command()
+    databases_before = working.state.databases
     try:
         outcome = _dispatch_command(working, command, kind, position)
+        if working.state.change_log is not None:
+            # Only these commands change index entries. No earlier change is pending then.
+            entries = working.pending.families[INDEXES] if kind in _DIRECT_STORE_COMMANDS else {}
+            change_log.record_command(working, command, position.to_change_position(), databases_before, entries)
+        if working.pending.needs_flush:
+            # This must be last: a write to the store cannot be rolled back.
+            working.flush(commands_done=position.number + 1)
         working.commit_command()
     except Exception as error:
         if working.can_roll_back:
@@ -146,7 +160,8 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
     return outcome
 
 
-def _apply_write_command(working: WorkingState, request: WriteRequest, position: CommandPosition) -> Outcome:
+def _apply_write_command(working: WorkingState, command: Command, position: CommandPosition) -> Outcome:
+    request = command.write
     if request.session_id:
         earlier_outcome = working.sessions.find_earlier_outcome(request)
         if earlier_outcome is not None:
@@ -156,6 +171,9 @@ def _apply_write_command(working: WorkingState, request: WriteRequest, position:
         schema, level = working.get_schema(request.database), working.state.level.level
         write_set = WriteSet(working.pending, working.state.checksummed_from)
         apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, level=level)
+        if working.state.change_log is not None:
+            change_log.record_write(working, command, position.to_change_position(), schema, write_set)
+        write_set.commit()
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
@@ -175,13 +193,11 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind == "create_database":
         return Outcome(database=databases.create_database(working, command.create_database, index))
     if kind == "drop_database":
-        databases.drop_database(working, command.drop_database, position.number)
+        databases.drop_database(working, command.drop_database)
         return Outcome(done=Done())
     if kind == "alter_schema":
         in_steps = command.level >= INDEX_BUILDS_LEVEL
-        return Outcome(
-            database=databases.alter_schema(working, command.alter_schema, index, position.number, in_steps=in_steps)
-        )
+        return Outcome(database=databases.alter_schema(working, command.alter_schema, index, in_steps=in_steps))
     if kind == "build_index":
         _apply_index_build_step(working, command.build_index, position)
         return Outcome(done=Done())
@@ -195,7 +211,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         rebuilds.rebuild_index_step(working, command.rebuild_index)
         return Outcome(done=Done())
     if kind == "publish_database":
-        return Outcome(database=databases.publish_database(working, command.publish_database, index, position.number))
+        return Outcome(database=databases.publish_database(working, command.publish_database, index))
     if kind == "set_key_owners":
         recovery.set_key_owners(working, command.set_key_owners)
         return Outcome(done=Done())
@@ -204,6 +220,9 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         return Outcome(done=Done())
     if kind in ("drain", "renew_drain", "undrain", "checkpoint"):
         return _apply_lease_command(working, command, kind, position)
+    if kind in ("set_change_log", "record_archived", "trim_changes"):
+        change_log.apply_change_log_command(working, command, position.to_change_position())
+        return Outcome(done=Done())
     if kind == "change_account":
         _change_account(working, command.change_account, index)
         return Outcome(done=Done())
@@ -259,7 +278,7 @@ def _apply_index_build_step(working: WorkingState, request: BuildIndex, position
         outcome = to_failure_outcome(
             error if isinstance(error, QuiesceError) else _log_unexpected_fault(position, error)
         )
-        databases.fail_index_build(working, request, outcome.failure, position.index, position.number)
+        databases.fail_index_build(working, request, outcome.failure, position.index)
 
 
 def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:

@@ -1,6 +1,7 @@
 """Applies the commands that create, change and drop databases, and those that build indexes.
 
-Before each of these commands, all earlier changes are in the store (see `apply_command`).
+Before each of these commands, all earlier changes are in the store. If a command deletes ranges, it is flushed at
+once. `commands.py` does both.
 """
 
 from __future__ import annotations
@@ -62,9 +63,7 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def publish_database(
-    working: WorkingState, request: PublishDatabaseRequest, log_index: int, commands_done: int
-) -> Database:
+def publish_database(working: WorkingState, request: PublishDatabaseRequest, log_index: int) -> Database:
     """Put an imported database into service. It can replace an empty database and take its name.
 
     Raises:
@@ -89,24 +88,20 @@ def publish_database(
     _remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
-    response = working.get_definition_with_counters(working.set_database(message))
-    working.flush(commands_done=commands_done + 1)
-    return response
+    return working.get_definition_with_counters(working.set_database(message))
 
 
-def drop_database(working: WorkingState, request: DropDatabaseRequest, commands_done: int) -> None:
+def drop_database(working: WorkingState, request: DropDatabaseRequest) -> None:
     """Remove a database and all its data.
 
     Raises:
         UnknownDatabase: there is no database with that name.
     """
-    schema = working.get_schema(request.name)
-    _remove_database(working, schema)
-    working.flush(commands_done=commands_done + 1)
+    _remove_database(working, working.get_schema(request.name))
 
 
 def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
-    """Remove a database and all its data. The caller must flush afterwards.
+    """Remove a database and all its data.
 
     A batch removes ranges before it writes keys. So earlier changes must be in the store already.
     """
@@ -123,9 +118,7 @@ def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
         del pending.counters[key]
 
 
-def alter_schema(
-    working: WorkingState, request: AlterSchemaRequest, log_index: int, commands_done: int, *, in_steps: bool
-) -> Database:
+def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool) -> Database:
     """Apply schema changes, all or none. With `in_steps`, `build_index_step` fills the new indexes afterwards.
 
     Raises:
@@ -142,15 +135,10 @@ def alter_schema(
                 definition.maintained = False
                 definition.build.SetInParent()
     _check_definition_size(working, result)
-    if not _affects_stored_data(working, old_schema, result):
-        _reserve_positions(working, result)
-        return working.get_definition_with_counters(_store_definition(working, result, log_index))
-    _migrate_data_to_schema(working, old_schema, result)
+    if _affects_stored_data(working, old_schema, result):
+        _migrate_data_to_schema(working, old_schema, result)
     _reserve_positions(working, result)
-    response = working.get_definition_with_counters(_store_definition(working, result, log_index))
-    # This must be last: a write to the store cannot be rolled back.
-    working.flush(commands_done=commands_done + 1)
-    return response
+    return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
@@ -181,16 +169,13 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     pending.index_bytes += sum(map(len, step.entries))
 
 
-def fail_index_build(
-    working: WorkingState, request: BuildIndex, failure: Failure, log_index: int, commands_done: int
-) -> None:
+def fail_index_build(working: WorkingState, request: BuildIndex, failure: Failure, log_index: int) -> None:
     """End a build with an error. The index loses its entries, and its definition gets the error."""
     build = _find_index_build(working, request)
     if build is not None:
         schema, definition = build
         _finish_index_build(working, schema, definition.id, log_index, failure)
         working.pending.deleted_ranges.append((INDEXES, *keys.get_index_range(schema.id, definition.id)))
-        working.flush(commands_done=commands_done + 1)
 
 
 def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[DatabaseSchema, IndexDefinition] | None:

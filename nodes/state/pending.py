@@ -51,6 +51,11 @@ class PendingChanges:
         self.prefilled_batch = None
         self.counters.clear()
 
+    @property
+    def needs_flush(self) -> bool:
+        """Whether the current command has changes that later commands could neither read nor keep in `roll_back`."""
+        return bool(self.deleted_ranges) or self.prefilled_batch is not None
+
     def drain_to_batch(self) -> Batch:
         """Return all changes as one batch, and clear them."""
         self.index_bytes = 0

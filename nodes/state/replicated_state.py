@@ -13,7 +13,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from nodes.raft.applier import CheckpointMetadata, CommittedEntry
-from nodes.state import membership
+from nodes.state import change_log, membership
 from nodes.state.commands import CommandPosition, apply_command, decode_commands
 from nodes.state.working import WorkingState
 from nodes.store.engine import close_on_error
@@ -146,7 +146,7 @@ class ReplicatedState:
         self.checkpoints.remove_all_except(self._get_lease_epoch())
 
     def start_new_cluster(self, index: int, term: int, members: Membership) -> None:
-        """Make the current state the first state of a new cluster, at (`index`, `term`) and without a lease.
+        """Make the current state the first state of a new cluster, at (`index`, `term`), without lease and changes.
 
         Raises:
             DiskFailed: a disk operation failed, or the disk is full.
@@ -156,6 +156,8 @@ class ReplicatedState:
             self._working.set_membership(members)
             # The new cluster uses the node ids again.
             self._working.set_diverged(DivergedNodes())
+            # Its positions belong to the old cluster's history.
+            change_log.delete_change_log(self._working)
             self._working.set_applied(index, term)
             self._working.flush()
         self._notify_lease_change()

@@ -64,12 +64,12 @@ def encode_canonical(request: WriteRequest) -> bytes:
     All protobuf libraries encode the fields of a message without maps in the order of their numbers. A test compares
     the digest of a sample with a constant, because nodes of different versions must agree.
     """
-    # A retry may acknowledge more answers, and a leader below DATABASE_ID_LEVEL removes the id from an attempt.
+    # A retry may acknowledge more answers, and a leader below level 3 removes the two ids from an attempt.
     # The fields are cleared in place: a copy of a large request is expensive.
-    acknowledged, database_id = request.acknowledged_through, request.database_id
-    request.acknowledged_through = request.database_id = 0
+    cleared_values = request.acknowledged_through, request.database_id, request.statement_id
+    request.acknowledged_through = request.database_id = request.statement_id = 0
     encoded = request.SerializeToString(deterministic=True)
-    request.acknowledged_through, request.database_id = acknowledged, database_id
+    request.acknowledged_through, request.database_id, request.statement_id = cleared_values
     return encoded
 
 

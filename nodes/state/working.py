@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from nodes.state.pending import UNCHANGED, Changes, PendingChanges
 from nodes.state.sessions import Sessions
 from nodes.store import keys
+from nodes.store.change_log import ChangeLogState
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from nodes.store.metadata import StoreState, encode_database, get_store_format
 from nodes.store.store import Store
@@ -72,6 +73,8 @@ class WorkingState:
         state, changes = self.state, self.pending.families[META]
         changes[keys.APPLIED] = keys.APPLIED_VALUE.pack(*state.applied, commands_done)
         changes[keys.CLOCK] = state.log_time_ms.to_bytes(8, "big")
+        if state.change_log is not None:
+            changes[keys.CHANGE_LOG] = state.change_log.encode()
         self.store.commit(self.pending.drain_to_batch(), state)
         self._rollback_state = state
         self.can_roll_back = True
@@ -109,6 +112,14 @@ class WorkingState:
         """Set the replicas that differ from the majority."""
         self.pending.put(META, keys.DIVERGED, diverged.SerializeToString(deterministic=True) or None)
         self.state = replace(self.state, diverged=diverged)
+
+    # --- change log
+
+    def set_change_log(self, change_log: ChangeLogState | None) -> None:
+        """Set the ends of the change log, or turn it off with None. `flush` stores them: each write changes them."""
+        if change_log is None:
+            self.pending.put(META, keys.CHANGE_LOG, None)
+        self.state = replace(self.state, change_log=change_log)
 
     # --- users
 
@@ -192,13 +203,13 @@ class WriteSet:
     value.
     """
 
-    __slots__ = ("_checksummed_from", "_previous", "counters", "indexes", "meta", "pages", "pending", "records")
+    __slots__ = ("_checksummed_from", "counters", "indexes", "meta", "pages", "pending", "previous", "records")
 
     def __init__(self, pending: PendingChanges, checksummed_from: bytes | None) -> None:
         self.pending = pending
         self._checksummed_from = checksummed_from
         # The records that this command has read, as they were before it.
-        self._previous: Changes = {}
+        self.previous: Changes = {}
         self.records: Changes = {}
         self.indexes: Changes = {}
         self.pages: Changes = {}
@@ -209,7 +220,7 @@ class WriteSet:
         """Return the value of a record as this command sees it."""
         value = self.records.get(key, UNCHANGED)
         if value is UNCHANGED:
-            value = self._previous[key] = self.pending.get(RECORDS, key)
+            value = self.previous[key] = self.pending.get(RECORDS, key)
         return value  # type: ignore[return-value]
 
     def get_index_entry(self, key: bytes) -> bytes | None:
@@ -234,18 +245,20 @@ class WriteSet:
             or self.pending.get_counter(database_id, cluster)
         )
 
-    def commit(self) -> None:
-        """Merge the changes into the pending ones."""
-        pending = self.pending
-        # Every step that can fail must come before the first change.
+    def finish(self) -> None:
+        """Add the rolling checksums and the counters to `meta`, after the last change of a record."""
         start_key, meta = self._checksummed_from, self.meta
         if start_key is not None:
-            meta.update(pending.compute_updated_checksums(self.records, self._previous, start_key))
+            meta.update(self.pending.compute_updated_checksums(self.records, self.previous, start_key))
         for cluster_key, counter in self.counters.items():
             meta[keys.counters_key(*cluster_key)] = keys.COUNTERS_VALUE.pack(*counter)
+
+    def commit(self) -> None:
+        """Merge the changes into the pending ones, after `finish`. This cannot fail."""
+        pending = self.pending
         pending.counters.update(self.counters)
         families = pending.families
-        families[META].update(meta)
+        families[META].update(self.meta)
         families[RECORDS].update(self.records)
         families[INDEXES].update(self.indexes)
         families[PAGES].update(self.pages)

@@ -75,7 +75,7 @@ def apply_write_request(
     *,
     level: int,
 ) -> None:
-    """Apply a request to a draft, commit it, and fill the response. After an error, discard the draft and the response.
+    """Apply a request to a draft, and fill the response. Then commit the draft. After an error, discard both.
 
     `encoded` has the operations of the request. `level` is the level of the cluster.
 
@@ -99,7 +99,7 @@ def apply_write_request(
                         compute_entry_corrections(write_set.pending, schema, plan, suspect_keys, level)
                     )
             writer.indexes.apply_to(write_set)
-    write_set.commit()
+    write_set.finish()
 
 
 def check_database_id(request: WriteRequest, schema: DatabaseSchema) -> None:

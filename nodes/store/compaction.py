@@ -11,7 +11,8 @@ import itertools
 from collections.abc import Iterable, Mapping, Sequence
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, PAGES, RECORDS, KeyRange, Table
+from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeLogState, get_key_after
+from nodes.store.engine import CHANGES, INDEXES, PAGES, RECORDS, KeyRange, Table
 from quiesce_core.schema.database_schema import DatabaseSchema
 
 
@@ -50,6 +51,14 @@ def estimate_dropped_bytes(tables: Iterable[Table], dropped: Sequence[KeyRange])
         elif ranges:
             dropped_bytes += table.size_bytes // 2
     return dropped_bytes
+
+
+def find_trimmed_ranges(tables: Iterable[Table], change_log: ChangeLogState | None) -> set[KeyRange]:
+    """Return the trimmed range of the change log, if one of its tables begins in it."""
+    end = KEYS_END if change_log is None else get_key_after(change_log.complete_after)
+    # A key of another length is the bound of a range deletion.
+    has_trimmed = any(len(table.first_key) == CHANGE_KEY.size and table.first_key < end for table in tables)
+    return {KeyRange(CHANGES, b"", end)} if has_trimmed else set()
 
 
 def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, DatabaseSchema]) -> set[KeyRange]:

@@ -43,7 +43,9 @@ INDEXES = "indexes"
 SCHEMA = "schema"
 META = "meta"
 PAGES = "pages"
-FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES)
+# Older versions do not know it, so it is created when the change log is turned on. Until then it reads as empty.
+CHANGES = "changes"
+FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES, CHANGES)
 
 CACHE_BYTES = 64 * MEBIBYTE
 # Total size of the memtables of all column families.
@@ -140,28 +142,38 @@ class Engine:
         # The tables of each column family, and the number of RocksDB's version that they belong to.
         self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
         self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
-        cache = Cache(CACHE_BYTES)
-        families = {
-            name: _build_options(cache, workspace_bytes, large_memtable=name in (RECORDS, INDEXES)) for name in FAMILIES
-        }
-        for family_options in families.values():
-            family_options.set_disable_auto_compactions(compactions_paused)
+        self._cache, self._workspace_bytes = Cache(CACHE_BYTES), workspace_bytes
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")
         if read_only:
             _replace_wal_link_with_copy(directory)
-        check_manifest(directory)
-        options = _build_options(cache, workspace_bytes, large_memtable=False)
+        is_new = check_manifest(directory) is None
+        options = _build_options(self._cache, workspace_bytes, large_memtable=False)
         if read_only:
             # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
             options.set_max_file_opening_threads(1)
         mode = DBRecoveryMode.absolute_consistency() if strict_wal else DBRecoveryMode.point_in_time()
         options.set_wal_recovery_mode(mode)
         with self.translate_errors("opening"):
+            has_changes = not is_new and CHANGES in Rdict.list_cf(str(directory))
+            families = {name: self._build_family_options(name) for name in FAMILIES if name != CHANGES or has_changes}
             self._db = Rdict(str(directory), options, families, access)
-            self._families = {name: self._db.get_column_family(name) for name in FAMILIES}
-            self._handles = {name: self._db.get_column_family_handle(name) for name in FAMILIES}
+            self._families = {name: self._db.get_column_family(name) for name in families}
+            self._handles = {name: self._db.get_column_family_handle(name) for name in families}
+
+    def _build_family_options(self, family: str) -> Options:
+        large_memtable = family in (RECORDS, INDEXES, CHANGES)
+        options = _build_options(self._cache, self._workspace_bytes, large_memtable=large_memtable)
+        options.set_disable_auto_compactions(self.compactions_paused)
+        return options
+
+    def create_change_family(self) -> None:
+        """Create the column family of the change log durably, unless it exists."""
+        if CHANGES not in self._families:
+            with self.translate_errors("creating a column family"):
+                self._families[CHANGES] = self._db.create_column_family(CHANGES, self._build_family_options(CHANGES))
+                self._handles[CHANGES] = self._db.get_column_family_handle(CHANGES)
 
     @contextlib.contextmanager
     def translate_errors(self, operation: str) -> Iterator[None]:
@@ -194,6 +206,8 @@ class Engine:
 
     def scan(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the entries of a range as they were at the start of the scan."""
+        if family == CHANGES and family not in self._families and not self.closed:
+            return iter(())
         return scan_range(self.open_cursor(family, end), begin, end, self.directory)
 
     def open_iterator(self, family: str, end: bytes) -> RdictIter:

@@ -39,6 +39,7 @@ FORMER_DATABASES = b"former-databases"
 AUDIT = b"audit"
 CHECKSUMMED_FROM = b"hashed-from"
 DIVERGED = b"diverged"
+CHANGE_LOG = b"log-of-changes"
 
 # Index, term, and the number of applied commands of the next entry. The last is 0 unless that entry is partly applied.
 APPLIED_VALUE = struct.Struct(">QQI")

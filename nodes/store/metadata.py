@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from nodes.levels import FIRST_LEVEL, check_level_supported
 from nodes.store import keys
+from nodes.store.change_log import ChangeLogState
 from nodes.store.engine import META, RECORDS, SCHEMA, Engine
 from nodes.store.keys import get_prefix_end
 from quiesce.errors import DamagedStore
+from quiesce.records.changes import ChangePosition
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
@@ -53,6 +55,15 @@ class StoreState(Struct, frozen=True):
     checksummed_from: bytes | None = None
     # The replicas that differ from the majority. Must not be changed.
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
+    # None: the change log is off.
+    change_log: ChangeLogState | None = None
+
+    @property
+    def position(self) -> ChangePosition:
+        """The last command that is applied. A large entry may be applied in part."""
+        if self.commands_applied:
+            return ChangePosition(self.applied[0] + 1, self.commands_applied - 1)
+        return ChangePosition(self.applied[0])
 
     @property
     def dropped_databases(self) -> int:
@@ -100,6 +111,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
         index, term, commands_applied = keys.APPLIED_VALUE.unpack(engine.get(META, keys.APPLIED) or bytes(20))
         lease = engine.get(META, keys.LEASE)
         membership = engine.get(META, keys.MEMBERSHIP)
+        change_log = engine.get(META, keys.CHANGE_LOG)
         databases = [Database.FromString(value) for _, value in engine.scan(SCHEMA, b"", get_prefix_end(b""))]
         accounts = [
             Account.FromString(value)
@@ -117,6 +129,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
             checksummed_from=engine.get(META, keys.CHECKSUMMED_FROM),
             diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),
+            change_log=ChangeLogState.decode(change_log) if change_log else None,
         )
     except ValueError as error:
         raise DamagedStore(path=engine.directory, detail=str(error)) from error

@@ -14,16 +14,18 @@ import re
 import shutil
 import threading
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from rocksdict import RdictIter, Snapshot
 
-from nodes.store.engine import FULL_WORKSPACE_BYTES, Batch, Engine, close_on_error
+from nodes.store.change_log import KEYS_END, ChangeLogView
+from nodes.store.engine import CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
-from quiesce.errors import DamagedStore, StoreClosed, build_disk_error
+from quiesce.errors import ChangeLogOff, DamagedStore, StoreClosed, build_disk_error
 from quiesce_core.base import durable_files
 
 CURRENT_FILE = "CURRENT"
@@ -85,6 +87,25 @@ class Store:
                 iterators = iterators or published.generation.engine.open_scan_iterators()
         directory = published.generation.engine.directory
         return StoreView(published.snapshots, iterators, published.state, directory, _UnpinCallback(self, published))
+
+    @contextmanager
+    def open_change_log(self) -> Iterator[ChangeLogView]:
+        """Pin the change log for reading. This waits for a running write.
+
+        Raises:
+            ChangeLogOff: the change log is off.
+            StoreClosed: the store is closed.
+        """
+        with ExitStack() as cleanup:
+            with self._write_lock:
+                published, spare_iterators = self._pin_published_state()
+                cleanup.callback(self._unpin_state, published, spare_iterators)
+                state, engine = published.state, published.generation.engine
+                if state.change_log is None:
+                    raise ChangeLogOff
+                cursor = Cursor(engine.open_iterator(CHANGES, KEYS_END))
+                cleanup.callback(cursor.close)
+            yield ChangeLogView(cursor, engine.directory, state.change_log, state.position, state.databases)
 
     def close_spare_iterators(self) -> None:
         """Close the iterators that no view uses. They keep the tables that existed when they were opened."""

@@ -26,6 +26,7 @@ from quiesce.errors import (
 )
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import READ_RESPONSE_BYTES
+from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database, IndexBuild
@@ -105,6 +106,11 @@ class StoreView:
         visible entry counts here: a client that has seen a part must not get an older state from another node.
         """
         return self._state.applied[0] + bool(self._state.commands_applied)
+
+    @property
+    def watch_position(self) -> ChangePosition | None:
+        """The last command that is visible, after which a watch continues. None: the change log is off."""
+        return None if self._state.change_log is None else self._state.position
 
     def get_log_time_ms(self) -> int:
         """Return the log time."""

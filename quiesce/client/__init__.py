@@ -33,6 +33,7 @@ from quiesce.client.coordinator import (
 from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
 from quiesce.client.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
+from quiesce.client.watch import WatchedRecord, WatchEvent
 
 __all__ = [
     "Admin",
@@ -66,6 +67,8 @@ __all__ = [
     "Snapshots",
     "Transfers",
     "Users",
+    "WatchEvent",
+    "WatchedRecord",
     "WriteResult",
     "WrittenRecord",
 ]

@@ -16,9 +16,11 @@ from quiesce.addresses import to_client_address
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.calls import CallDispatcher, Idempotency
 from quiesce.client.connections import Connection, Request, Response, call_unary, read_stream
+from quiesce.client.watch import build_watch_request, stream_changes
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
+from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import require_tls
 from quiesce.v1 import access_pb2, latency_pb2, node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
@@ -31,6 +33,7 @@ from quiesce.v1.audit_pb2 import (
     AuditEntry,
     ListAuditEntriesRequest,
 )
+from quiesce.v1.change_pb2 import ChangeLogStatus, ReportArchivedRequest, SetChangeLogRequest, WatchResponse
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
@@ -318,6 +321,35 @@ class AsyncAdmin:
         await self._calls.call_leader(
             lambda node: node.node.RecordVerification, request, operation, Idempotency.IDEMPOTENT
         )
+
+    async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
+        """For coordinators: turn the change log on or off. Turning it off deletes it. The call can be repeated safely.
+
+        Raises:
+            LevelTooLow: the cluster is below level 3.
+        """
+        request = SetChangeLogRequest(enabled=enabled)
+        return await self._calls.call_leader(
+            lambda node: node.changes.SetChangeLog, request, "setting the change log", Idempotency.IDEMPOTENT
+        )
+
+    async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
+        """For coordinators: report up to which position all archives have the changes.
+
+        Raises:
+            ChangeLogOff: the change log is off.
+        """
+        request = ReportArchivedRequest(archived=archived.to_message())
+        return await self._calls.call_leader(
+            lambda node: node.changes.ReportArchived, request, "reporting the archive", Idempotency.IDEMPOTENT
+        )
+
+    def watch_all(self, after: WatchToken | None = None) -> AsyncGenerator[WatchResponse, None]:
+        """For coordinators: yield the changes of all databases, also hidden ones, and progress about each second.
+
+        Answers have whole changes and no fragments. Errors and failures of nodes are as in `AsyncClient.watch`.
+        """
+        return stream_changes(self._calls, build_watch_request("", after))
 
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered. Only daemons may do this."""

@@ -249,6 +249,9 @@ class Admin(Blocking[AsyncAdmin]):
     take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)
     compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
     record_verification = make_blocking_method(AsyncAdmin.record_verification)
+    set_change_log = make_blocking_method(AsyncAdmin.set_change_log)
+    report_archived = make_blocking_method(AsyncAdmin.report_archived)
+    watch_all = make_blocking_iterator(AsyncAdmin.watch_all)
     set_key_owners = make_blocking_method(AsyncAdmin.set_key_owners)
     publish_recovered = make_blocking_method(AsyncAdmin.publish_recovered)
     delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
@@ -371,6 +374,7 @@ class Client(BlockingClient[AsyncClient]):
             self._thread.run(change.write_if_unchanged(change.function(document)))
         return change.record
 
+    watch = make_blocking_iterator(AsyncClient.watch)
     scan = make_blocking_scan(AsyncClient.scan)
     scan_packed = make_blocking_iterator(AsyncClient.scan_packed)
     lookup = make_blocking_method(AsyncClient.lookup)

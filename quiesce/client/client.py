@@ -18,6 +18,7 @@ from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher
 from quiesce.client.connections import split_addresses
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult, scan_batches
+from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.errors import (
     FailedAfterChange,
@@ -29,6 +30,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce.v1.database_pb2 import Database, SchemaChange
@@ -247,7 +249,13 @@ class AsyncClient:
         )
 
     async def write(
-        self, database: str, operations: Sequence[Operation], *, database_id: int = 0, timeout_s: float | None = None
+        self,
+        database: str,
+        operations: Sequence[Operation],
+        *,
+        database_id: int = 0,
+        statement_id: int = 0,
+        timeout_s: float | None = None,
     ) -> WriteResult:
         """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
 
@@ -259,6 +267,8 @@ class AsyncClient:
             operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
             database_id: the `id` of the database whose records were read. If another database has the name now, the
                 write fails with DatabaseReplaced (default: any database of this name).
+            statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
+                from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
             timeout_s: seconds for the whole call (default: the client's timeout).
 
         Returns:
@@ -272,7 +282,9 @@ class AsyncClient:
         check_batch(operations)
         database = arguments.check_database_name(database)
         return WriteResult.from_proto(
-            await self._writes.write(database, operations, timeout_s, database_id=database_id)
+            await self._writes.write(
+                database, operations, timeout_s, database_id=database_id, statement_id=statement_id
+            )
         )
 
     async def change(
@@ -303,6 +315,29 @@ class AsyncClient:
         while change.record is None:
             await change.write_if_unchanged(change.function(await change.read_document()))
         return change.record
+
+    def watch(
+        self, database: str, *, after: WatchToken | str | None = None, progress: bool = False
+    ) -> AsyncGenerator[WatchEvent, None]:
+        """Yield the committed transactions of a database: in order, each once, and none is left out.
+
+        The change log must be on. If a node fails, the watch continues on another one. To follow a database from a
+        known state, scan it, and pass `watch_token` of the scan as `after`.
+
+        Args:
+            database: the name of the database. If another database gets the name, the watch follows the name.
+            after: the `token` of an event, or its text. The default is the moment at which the iteration begins.
+            progress: also yield an event at the start, and about each second without changes. Store its token, so that
+                the token of a quiet database does not become too old.
+
+        Raises:
+            ChangeLogOff: no policy has turned the change log on.
+            ChangesTrimmed: the changes after the token are no longer in the change log.
+            WrongCluster: the token is from another cluster, for example from before a restore.
+            UnknownDatabase: no database has the name, and all its changes were yielded.
+        """
+        request = build_watch_request(arguments.check_database_name(database), after)
+        return stream_events(self._calls, request, progress=progress)
 
     # --- SQL
 

@@ -18,7 +18,14 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
-from quiesce.v1 import access_pb2_grpc, audit_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1 import (
+    access_pb2_grpc,
+    audit_pb2_grpc,
+    change_pb2_grpc,
+    database_pb2_grpc,
+    node_pb2_grpc,
+    record_pb2_grpc,
+)
 from quiesce.v1.record_pb2 import ScanRequest
 
 if TYPE_CHECKING:
@@ -26,6 +33,7 @@ if TYPE_CHECKING:
 
     from quiesce.v1.access_pb2_grpc import UsersAsyncStub
     from quiesce.v1.audit_pb2_grpc import AuditAsyncStub
+    from quiesce.v1.change_pb2_grpc import ChangesAsyncStub
     from quiesce.v1.database_pb2_grpc import DatabasesAsyncStub
     from quiesce.v1.node_pb2_grpc import NodeAsyncStub
     from quiesce.v1.record_pb2 import (
@@ -69,6 +77,7 @@ class Connection:
         self.node: NodeAsyncStub = node_pb2_grpc.NodeStub(channel)
         self.users: UsersAsyncStub = access_pb2_grpc.UsersStub(channel)
         self.audit: AuditAsyncStub = audit_pb2_grpc.AuditStub(channel)
+        self.changes: ChangesAsyncStub = change_pb2_grpc.ChangesStub(channel)
 
 
 class ConnectionPool(Generic[Stub]):

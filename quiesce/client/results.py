@@ -11,6 +11,7 @@ from typing import NamedTuple, Self
 from quiesce.client.calls import CallDispatcher, Idempotency, is_outcome_ambiguous
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
+from quiesce.records.changes import WatchToken
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
 
@@ -62,19 +63,37 @@ class WriteResult(list[WrittenRecord]):
         )
 
 
-class AsyncScan(AsyncIterator[Record]):
-    """The records of a scan, one by one. `log_index` is that of the last record: 0 before the first one."""
+class _ScanProgress:
+    """What both forms of a scan know after their batches."""
+
+    log_index = 0
+    watch_token: WatchToken | None = None
+
+    def _open_batch(self, encoded: bytes) -> Iterator[record_pb2.Record]:
+        batch = ScanResponse.FromString(encoded)
+        # A resumed scan has later states, too. A watch must begin at the earliest one.
+        if not self.log_index and batch.HasField("watch_token"):
+            self.watch_token = WatchToken.from_message(batch.watch_token)
+        self.log_index = batch.index
+        return iter(batch.records)
+
+
+class AsyncScan(_ScanProgress, AsyncIterator[Record]):
+    """The records of a scan, one by one. The attributes are set when the first record, or the end, is read.
+
+    Attributes:
+        log_index: the log index of the last record.
+        watch_token: `watch` continues from this token with exactly the later changes. None: the change log is off.
+    """
 
     def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
         """Read the records from serialized messages ScanResponse."""
-        self.log_index = 0
         self.batches = batches
         self._records: Iterator[record_pb2.Record] = iter(())
 
     async def __anext__(self) -> Record:
         while (record := next(self._records, None)) is None:
-            batch = record_pb2.ScanResponse.FromString(await anext(self.batches))
-            self.log_index, self._records = batch.index, iter(batch.records)
+            self._records = self._open_batch(await anext(self.batches))
         return Record.from_proto(record)
 
     async def aclose(self) -> None:
@@ -82,19 +101,17 @@ class AsyncScan(AsyncIterator[Record]):
         await self.batches.aclose()
 
 
-class Scan(Iterator[Record]):
+class Scan(_ScanProgress, Iterator[Record]):
     """The blocking form of AsyncScan."""
 
     def __init__(self, batches: Generator[bytes, None, None]) -> None:
         """Read the records from serialized messages ScanResponse."""
-        self.log_index = 0
         self._batches = batches
         self._records: Iterator[record_pb2.Record] = iter(())
 
     def __next__(self) -> Record:
         while (record := next(self._records, None)) is None:
-            batch = record_pb2.ScanResponse.FromString(next(self._batches))
-            self.log_index, self._records = batch.index, iter(batch.records)
+            self._records = self._open_batch(next(self._batches))
         return Record.from_proto(record)
 
     def close(self) -> None:

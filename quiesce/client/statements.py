@@ -61,7 +61,9 @@ class CoroutineRunner(Protocol):
 class StatementClient(Protocol):
     """The part of AsyncClient that a statement uses."""
 
-    async def write(self, database: str, operations: Sequence[Operation], *, database_id: int = 0) -> WriteResult:
+    async def write(
+        self, database: str, operations: Sequence[Operation], *, database_id: int = 0, statement_id: int = 0
+    ) -> WriteResult:
         """Apply operations as one transaction."""
 
     async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
@@ -255,18 +257,22 @@ class ClientDatabase:
         """Return whether a view has ended with this error."""
         return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
-    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
         try:
-            return self._send_writes(writes, self._catalog.database.id)
+            return self._send_writes(writes, self._catalog.database.id, statement_id)
         except InvalidRequest:
             # A leader of version 0.2.0 refuses the unknown field, so the client checks. Other causes fail again.
             self._check_database_id(self._loop.run(self._client.database(self._name)))
-        return self._send_writes(writes, 0)
+        return self._send_writes(writes, 0, statement_id)
 
-    def _send_writes(self, writes: Sequence[RecordWrite], database_id: int) -> Sequence[tuple[RID, int]]:
+    def _send_writes(
+        self, writes: Sequence[RecordWrite], database_id: int, statement_id: int
+    ) -> Sequence[tuple[RID, int]]:
         def send(operations: Sequence[Operation]) -> WriteResult:
-            return self._loop.run(self._client.write(self._name, operations, database_id=database_id))
+            return self._loop.run(
+                self._client.write(self._name, operations, database_id=database_id, statement_id=statement_id)
+            )
 
         return send_record_writes(send, writes, self._catalog)
 

@@ -62,6 +62,8 @@ from quiesce.v1.record_pb2 import OpenSessionRequest, Operation, WriteRequest, W
 
 # The number of outcomes that the cluster keeps for each session.
 SESSION_WINDOW = 1024
+# Below this level of the cluster there is no change log, and an older leader would refuse a statement id.
+_STATEMENT_ID_LEVEL = 3
 
 
 class ClientSession:
@@ -160,13 +162,19 @@ class SessionWriter:
         self._closed = False
 
     async def write(
-        self, database: str, operations: Iterable[Operation], timeout_s: float | None, *, database_id: int = 0
+        self,
+        database: str,
+        operations: Iterable[Operation],
+        timeout_s: float | None,
+        *,
+        database_id: int = 0,
+        statement_id: int = 0,
     ) -> WriteResponse:
         """Apply a transaction. AsyncClient.write describes arguments and errors."""
         call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
         await self.wait_until_settled(call_attempts)
         request = arguments.build_message(
-            WriteRequest, database_id=database_id, database=database, operations=operations
+            WriteRequest, database_id=database_id, statement_id=statement_id, database=database, operations=operations
         )
         while True:
             session = await self._wait_for_session_slot(call_attempts)
@@ -179,6 +187,8 @@ class SessionWriter:
                 self._wake_waiting_writes()
                 raise
             pending = _PendingWrite(session, session.allocate_sequence(), database)
+            if self._calls.discovery.level < _STATEMENT_ID_LEVEL:
+                request.statement_id = 0
             request.session_id = session.session_id
             request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through

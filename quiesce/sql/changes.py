@@ -22,6 +22,7 @@ from quiesce.errors import (
     UnfitValue,
 )
 from quiesce.records import RID, Document, RecordKind
+from quiesce.records.changes import generate_statement_id
 from quiesce.records.temporary_ids import allocate_temporary_id
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.conversion import is_collection, to_rid
@@ -67,6 +68,7 @@ class StatementProgress:
     def __init__(self) -> None:
         self.applied = 0
         self.batches = 0
+        self.statement_id = generate_statement_id()
 
     def __enter__(self) -> Self:
         return self
@@ -210,7 +212,7 @@ class WriteExecutor:
         """Apply writes that begin with those of the new records. Return these records with their ids."""
         if not records:
             return []
-        written = self._database.write_records(writes)
+        written = self._database.write_records(writes, self._progress.statement_id)
         self._progress.applied, self._progress.batches = len(records), 1
         return [
             RecordRow(rid, version, record.document, size=len(write.body or b""))
@@ -328,7 +330,7 @@ class WriteExecutor:
             if not plan.writes:
                 return count
             try:
-                written = self._database.write_records(plan.writes)
+                written = self._database.write_records(plan.writes, self._progress.statement_id)
             except CONFLICTS:
                 if retry == MAX_CONFLICT_RETRIES:
                     raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError
@@ -50,6 +50,8 @@ class CommandResult:
     batches: int = 0
     # Only for a script: the rows of its last statement, for example of RETURN.
     rows: Sequence[Row] = ()
+    # The id under which the change log has the written records. A script has one for each statement or transaction.
+    statement_ids: Sequence[int] = field(default=(), compare=False)
 
     @property
     def has_changed(self) -> bool:
@@ -113,7 +115,9 @@ def run_command(database: DatabaseAccess, statement: object) -> CommandResult:
     for retries_left in reversed(range(MAX_ATTEMPTS)):
         try:
             with StatementProgress() as progress:
-                return replace(execute_write_statement(database, statement, progress), batches=progress.batches)
+                result = execute_write_statement(database, statement, progress)
+            statement_ids = (progress.statement_id,) if progress.batches else ()
+            return replace(result, batches=progress.batches, statement_ids=statement_ids)
         except QuiesceError as error:
             if not retries_left or not database.is_view_lost(error):
                 raise

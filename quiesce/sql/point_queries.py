@@ -118,7 +118,7 @@ class PointView:
         """Provide the only state."""
         return contextlib.nullcontext(self)
 
-    def write_records(self, writes: Sequence[RecordWrite]) -> NoReturn:  # noqa: ARG002
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
         raise SnapshotReadOnly(database=self.catalog.name)
 

@@ -16,6 +16,7 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.records import RID, Document
+from quiesce.records.changes import generate_statement_id
 from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.changes import StatementProgress
@@ -169,6 +170,7 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Command
         database=next((change.database for change in reversed(committed) if change.database is not None), None),
         batches=sum(change.batches for change in committed),
         rows=result.rows,
+        statement_ids=[statement_id for change in committed for statement_id in change.statement_ids],
     )
 
 
@@ -312,7 +314,8 @@ class ScriptSession:
         if self._interactive:
             # A transaction that was left open must not commit at any later time.
             staged.check_view_open()
-        has_written = staged.commit()
+        statement_id = generate_statement_id()
+        has_written = staged.commit(statement_id)
         self.final_ids = staged.final_ids
         variables = self._variables.by_name
         variables.update({name: self._refresh_variable(variable) for name, variable in variables.items()})
@@ -322,7 +325,13 @@ class ScriptSession:
                 row.rid, row.version, row.document = final.rid, final.version, final.document
         created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
-        return CommandResult(transaction.count, created, batches=int(has_written), rows=rows)
+        return CommandResult(
+            transaction.count,
+            created,
+            batches=int(has_written),
+            rows=rows,
+            statement_ids=(statement_id,) if has_written else (),
+        )
 
     # --- statements
 

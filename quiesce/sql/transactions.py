@@ -178,7 +178,7 @@ class StagedTransaction:
         with contextlib.ExitStack() as cleanup:
             yield _OverlayView(self._view, self._changes, cleanup)
 
-    def write_records(self, writes: Sequence[RecordWrite]) -> list[tuple[RID, int]]:
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> list[tuple[RID, int]]:  # noqa: ARG002
         """Stage writes until the commit. The records keep their ids and versions.
 
         Raises:
@@ -209,7 +209,7 @@ class StagedTransaction:
 
     # --- the commit
 
-    def commit(self) -> bool:
+    def commit(self, statement_id: int) -> bool:
         """Write all changes, and return whether there were any.
 
         Raises:
@@ -230,7 +230,7 @@ class StagedTransaction:
             for rid, staged in records.items()
             if rid not in final_ids
         ]
-        results = self._database.write_records(writes) if writes else ()
+        results = self._database.write_records(writes, statement_id) if writes else ()
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}

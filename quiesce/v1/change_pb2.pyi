@@ -116,7 +116,9 @@ class Change(_message.Message):
 
     @_builtins.property
     def key_owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyOwnerChange]:
-        """The keys of DICTIONARY indexes that have another owner now."""
+        """The keys of DICTIONARY indexes that have another owner now. The keys that a change of the schema itself adds or
+        removes, with a record cluster or a small index, are missing.
+        """
 
     def __init__(
         self,
@@ -305,7 +307,7 @@ class WatchRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB."""
+    """The largest message that the caller accepts, in bytes. 0: 4 MiB. At least 1 KiB."""
     @_builtins.property
     def after(self) -> Global___WatchToken:
         """Send the changes after this position: `token` of an earlier answer, or `watch_token` of a scan or a view. The token

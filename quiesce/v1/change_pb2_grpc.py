@@ -70,7 +70,8 @@ class ChangesServicer:
         node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
 
         The stream follows the name of the database. If the database is dropped or replaced, a change says so, and later
-        changes have another `database_id`. Hidden changes and record clusters are left out.
+        changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
+        UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -41,7 +41,8 @@ class ChangesStub:
     node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
 
     The stream follows the name of the database. If the database is dropped or replaced, a change says so, and later
-    changes have another `database_id`. Hidden changes and record clusters are left out.
+    changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
+    UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
     """
     WatchAll: _grpc.UnaryStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]
     """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
@@ -65,7 +66,8 @@ class ChangesAsyncStub(ChangesStub):
     node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
 
     The stream follows the name of the database. If the database is dropped or replaced, a change says so, and later
-    changes have another `database_id`. Hidden changes and record clusters are left out.
+    changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
+    UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
     """
     WatchAll: _aio.UnaryStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]  # type: ignore[assignment]
     """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
@@ -92,7 +94,8 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         node with the last `token`. It fails with CHANGE_LOG_OFF, or with CHANGES_TRIMMED if the next changes are gone.
 
         The stream follows the name of the database. If the database is dropped or replaced, a change says so, and later
-        changes have another `database_id`. Hidden changes and record clusters are left out.
+        changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
+        UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
         """
 
     @_abc_1.abstractmethod

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import access_pb2 as _access_pb2
 from quiesce.v1 import audit_pb2 as _audit_pb2
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import database_pb2 as _database_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import record_pb2 as _record_pb2
@@ -130,6 +131,7 @@ class RaftBatch(_message.Message):
     REFUSES_WRITES_FIELD_NUMBER: _builtins.int
     DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
+    CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
@@ -140,6 +142,8 @@ class RaftBatch(_message.Message):
     """How many databases were ever dropped in the sender's state. A follower with fewer may use its reserve to catch up."""
     reserve_exhausted: _builtins.bool
     """The sender has used up its reserve, so it has no space even for sessions and backups."""
+    change_log_limit: _builtins.int
+    """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -153,10 +157,11 @@ class RaftBatch(_message.Message):
         refuses_writes: _builtins.bool = ...,
         dropped_databases: _builtins.int = ...,
         reserve_exhausted: _builtins.bool = ...,
+        change_log_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -440,6 +445,8 @@ class Command(_message.Message):
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    CLOCK_LEAD_MS_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     WRITE_FIELD_NUMBER: _builtins.int
     CREATE_DATABASE_FIELD_NUMBER: _builtins.int
@@ -464,6 +471,9 @@ class Command(_message.Message):
     REBUILD_INDEX_FIELD_NUMBER: _builtins.int
     SET_KEY_OWNERS_FIELD_NUMBER: _builtins.int
     PUBLISH_RECOVERED_FIELD_NUMBER: _builtins.int
+    SET_CHANGE_LOG_FIELD_NUMBER: _builtins.int
+    RECORD_ARCHIVED_FIELD_NUMBER: _builtins.int
+    TRIM_CHANGES_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -474,6 +484,10 @@ class Command(_message.Message):
     level stops before the entry.
     From level 1 on, `alter_schema` only adds the definitions of new indexes, and `build_index` fills them.
     """
+    user: _builtins.str
+    """For the change log, from cluster level 3 on. Who has asked for the command. Empty: no user is known."""
+    clock_lead_ms: _builtins.int
+    """For the change log, from cluster level 3 on. How far `time_ms` is ahead of the clocks. Usually 0."""
     @_builtins.property
     def open_session(self) -> _record_pb2.OpenSessionRequest: ...
     @_builtins.property
@@ -542,12 +556,22 @@ class Command(_message.Message):
 
     @_builtins.property
     def publish_recovered(self) -> _database_pb2.PublishRecoveredRequest: ...
+    @_builtins.property
+    def set_change_log(self) -> Global___SetChangeLog:
+        """Level 3."""
+
+    @_builtins.property
+    def record_archived(self) -> _change_pb2.ChangePosition: ...
+    @_builtins.property
+    def trim_changes(self) -> Global___TrimChanges: ...
     def __init__(
         self,
         *,
         proposal_id: _builtins.int = ...,
         time_ms: _builtins.int = ...,
         level: _builtins.int = ...,
+        user: _builtins.str = ...,
+        clock_lead_ms: _builtins.int = ...,
         open_session: _record_pb2.OpenSessionRequest | None = ...,
         write: _record_pb2.WriteRequest | None = ...,
         create_database: _database_pb2.CreateDatabaseRequest | None = ...,
@@ -572,12 +596,15 @@ class Command(_message.Message):
         rebuild_index: Global___BuildIndex | None = ...,
         set_key_owners: _database_pb2.SetKeyOwnersRequest | None = ...,
         publish_recovered: _database_pb2.PublishRecoveredRequest | None = ...,
+        set_change_log: Global___SetChangeLog | None = ...,
+        record_archived: _change_pb2.ChangePosition | None = ...,
+        trim_changes: Global___TrimChanges | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_key_owners", b"set_key_owners", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "undrain", b"undrain", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compute_checksums", b"compute_checksums", "create_database", b"create_database", "drain", b"drain", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "rebuild_index", b"rebuild_index", "record_archived", b"record_archived", "record_verification", b"record_verification", "renew_drain", b"renew_drain", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "undrain", b"undrain", "user", b"user", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index", "set_key_owners", "publish_recovered"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "drain", "renew_drain", "undrain", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "compute_checksums", "record_verification", "rebuild_index", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -819,6 +846,55 @@ class AdvanceClock(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AdvanceClock: _TypeAlias = AdvanceClock  # noqa: Y015
+
+@_typing.final
+class SetChangeLog(_message.Message):
+    """Turns the change log on or off. Does nothing if it is in that state already."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENABLED_FIELD_NUMBER: _builtins.int
+    LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    limit_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        enabled: _builtins.bool = ...,
+        limit_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "limit_bytes", b"limit_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetChangeLog: _TypeAlias = SetChangeLog  # noqa: Y015
+
+@_typing.final
+class TrimChanges(_message.Message):
+    """Deletes the oldest changes, and records the limit that the leader applies. Does nothing if the change log is off."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    THROUGH_FIELD_NUMBER: _builtins.int
+    LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    limit_bytes: _builtins.int
+    @_builtins.property
+    def through(self) -> _change_pb2.ChangePosition: ...
+    def __init__(
+        self,
+        *,
+        through: _change_pb2.ChangePosition | None = ...,
+        limit_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["through", b"through"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit_bytes", b"limit_bytes", "through", b"through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrimChanges: _TypeAlias = TrimChanges  # noqa: Y015
 
 @_typing.final
 class RebuildProgress(_message.Message):

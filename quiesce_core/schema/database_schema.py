@@ -94,6 +94,12 @@ class DatabaseSchema:
         return [plan for plan in plans if plan.ignores_case]
 
     @cached_property
+    def dictionary_prefixes(self) -> tuple[bytes, ...]:
+        """How the keys begin of the DICTIONARY indexes that writes update."""
+        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))
+        return tuple(plan.prefix for plan in plans if plan.replaces_duplicates)
+
+    @cached_property
     def max_multivalue_fields(self) -> int:
         """The most fields of one index that have a key for each item of a list or map."""
         return max(

@@ -8,6 +8,7 @@ from quiesce_core.snapshot.pages import FULL_STATE_LEVEL
 # No snapshot has this state. The format page uses the same keys.
 NEVER_INCLUDED = {
     "audit": "the audit log",
+    "changes": "the change log. Watches must begin again",
     "sessions": "client sessions. Clients connect again",
     "cluster": "members, lease, level and log time. The new cluster has its own",
     "former": "the next record ids of dropped databases. If you recover one, its ids jump far ahead",

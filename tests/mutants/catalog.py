@@ -874,8 +874,8 @@ self._working.sessions._sessions = sessions._sessions
         "old-record-stays-in-the-checksum",
         breaks="P5: after an update, no snapshot matches the checksums",
         kill="pytest tests/unit/nodes/state/test_checksums.py",
-        where="nodes.state.working:WriteSet.commit",
-        changes={"self._previous": "{}"},
+        where="nodes.state.working:WriteSet.finish",
+        changes={"self.previous": "{}"},
     ),
     Mutant(
         "dropped-cluster-keeps-its-checksum",

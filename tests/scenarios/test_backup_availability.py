@@ -317,8 +317,8 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     backed_up, write = threading.Event(), ClientDatabase.write_records
 
-    def write_and_pause(database: ClientDatabase, writes: Any) -> Any:
-        written = write(database, writes)
+    def write_and_pause(database: ClientDatabase, *arguments: Any) -> Any:
+        written = write(database, *arguments)
         backed_up.wait(120)
         return written
 

@@ -173,6 +173,9 @@ class SimulatedEngine(Engine):
         self.image = image
         self._sequence = 0
 
+    def create_change_family(self) -> None:
+        """Do nothing: a simulated store has all column families."""
+
     def get(self, family: str, key: bytes) -> bytes | None:
         return self.image.newest[family].rows.get(key)
 

@@ -19,6 +19,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A RocksDB directory as a killed node leaves it: tables, and a WAL with more."""
     directory = tmp_path_factory.mktemp("store") / "db"
     engine = Engine(directory)
+    engine.create_change_family()
     for number in range(40):
         batch = engine.create_batch()
         for family in FAMILIES:

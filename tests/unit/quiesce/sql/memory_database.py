@@ -74,7 +74,7 @@ class MemoryDatabase:
             cluster.next_position = self._following.get(cluster.id, 0)
         return Catalog(self.message)
 
-    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         return send_record_writes(self.write, writes, self.catalog())
 
     def write(self, operations: Sequence[Operation]) -> WriteResult:

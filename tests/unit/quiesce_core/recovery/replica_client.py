@@ -154,7 +154,7 @@ class Site:
     def look_up(self, *_: object) -> None:
         return None
 
-    def write_records(self, writes: Sequence[RecordWrite]) -> Sequence[tuple[RID, int]]:
+    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
         return send_record_writes(self.write, writes, self.catalog)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:

@@ -1,0 +1,266 @@
+"""Records what each command has changed, and applies the commands that turn the change log on and trim it.
+
+A change goes into the same batch as its effect. So all replicas have the same changes, also after a crash. There are
+two hooks: `record_write` for writes, and `record_command` for all other commands. Both look at the effect, not at the
+request. So a new kind of operation or command is recorded without new code here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from operator import itemgetter
+
+from msgspec.structs import replace
+
+from nodes.state.pending import Changes
+from nodes.state.working import WorkingState, WriteSet
+from nodes.store import keys
+from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
+from nodes.store.engine import CHANGES, META, RECORDS
+from quiesce.errors import ChangeLogOff, InvalidRequest
+from quiesce.records.changes import ChangePosition, derive_statement_id
+from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.peer_pb2 import Command, TrimChanges
+from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM
+
+_MAX_TIME_MS = (1 << 63) - 1
+_get_cluster_prefix = itemgetter(slice(keys.CLUSTER.size))
+
+
+# --- the commands of the change log
+
+
+def apply_change_log_command(working: WorkingState, command: Command, position: ChangePosition) -> None:
+    """Apply `set_change_log`, `record_archived` or `trim_changes`.
+
+    Raises:
+        ChangeLogOff, InvalidRequest: the archived position is refused.
+    """
+    if command.HasField("record_archived"):
+        _record_archived(working, ChangePosition.from_message(command.record_archived), position)
+    elif command.HasField("trim_changes"):
+        _trim_changes(working, command.trim_changes)
+    elif not command.set_change_log.enabled:
+        delete_change_log(working)
+    elif working.state.change_log is None:
+        working.store.engine.create_change_family()
+        limit_bytes, time_ms = command.set_change_log.limit_bytes, _get_calendar_ms(command)
+        working.set_change_log(ChangeLogState(position, position, position, limit_bytes=limit_bytes, time_ms=time_ms))
+
+
+def delete_change_log(working: WorkingState) -> None:
+    """Turn the change log off. All earlier changes must be in the store, and the caller must flush afterwards."""
+    if working.state.change_log is not None:
+        working.pending.deleted_ranges.append((CHANGES, b"", KEYS_END))
+        working.set_change_log(None)
+
+
+def _record_archived(working: WorkingState, archived: ChangePosition, position: ChangePosition) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise ChangeLogOff
+    if archived >= position:
+        raise InvalidRequest(detail=f"position {archived} cannot be archived, because the log ends at {position}")
+    working.set_change_log(replace(state, archived=max(state.archived, archived)))
+
+
+def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
+    """Delete the oldest changes, and record the limit. All earlier changes must be in the store."""
+    state = working.state.change_log
+    if state is None:
+        return
+    through = min(ChangePosition.from_message(request.through), state.last)
+    if through > state.complete_after:
+        end_key = get_key_after(through)
+        oldest = next(working.store.engine.scan(CHANGES, end_key, KEYS_END), None)
+        begin_offset = state.end_offset if oldest is None else ChangeKey.unpack(oldest[0]).offset
+        working.pending.deleted_ranges.append((CHANGES, b"", end_key))
+        state = replace(state, complete_after=through, begin_offset=begin_offset)
+    working.set_change_log(replace(state, limit_bytes=request.limit_bytes))
+
+
+def _get_calendar_ms(command: Command) -> int:
+    """Return when a command was proposed, in Unix milliseconds on the clocks of a majority."""
+    return min(max(command.time_ms - command.clock_lead_ms, 0), _MAX_TIME_MS)
+
+
+def advance_time(working: WorkingState, command: Command) -> None:
+    """Advance the time of the change log to that of a command."""
+    state = working.state.change_log
+    if state is not None and (time_ms := _get_calendar_ms(command)) > state.time_ms:
+        working.set_change_log(replace(state, time_ms=time_ms))
+
+
+# --- writes
+
+
+def record_write(
+    working: WorkingState, command: Command, position: ChangePosition, schema: DatabaseSchema, write_set: WriteSet
+) -> None:
+    """Add the change of a write. The change log must be on, and the write set must be committed next."""
+    if not write_set.records or schema.name == SYSTEM:
+        return
+    change = Change(database_id=schema.id, database=schema.name)
+    is_hidden = True
+    for prefix, record_keys in groupby(sorted(write_set.records), _get_cluster_prefix):
+        cluster = keys.CLUSTER.unpack(prefix)[1]
+        owner = schema.owners.get(cluster)
+        next_position, record_count = write_set.get_counter(schema.id, cluster)
+        columns = change.clusters.add(
+            cluster=cluster,
+            class_name=None if owner is None else owner.name,
+            next_position=next_position,
+            records=record_count,
+            hidden=schema.is_cluster_importing(cluster),
+        )
+        if working.state.has_checksums:
+            checksum_key = keys.CHECKSUM_PREFIX + prefix
+            checksum = write_set.meta.get(checksum_key) or working.pending.get(META, checksum_key)
+            columns.checksum = checksum or EMPTY_CHECKSUM
+        _fill_columns(columns, record_keys, write_set)
+        is_hidden = is_hidden and columns.hidden
+    change.hidden = is_hidden
+    if schema.dictionary_prefixes:
+        _add_key_owners(change, schema, write_set.indexes)
+    _append_change(working, command, position, change)
+
+
+def _fill_columns(columns: ClusterChange, record_keys: Iterable[bytes], write_set: WriteSet) -> None:
+    """Add the records that differ from their state before the write."""
+    records, get_previous = write_set.records, write_set.previous.get
+    unpack_key, unpack_header, header_size = keys.RECORD.unpack, keys.RECORD_HEADER.unpack_from, keys.RECORD_HEADER.size
+    positions, versions, kinds, created, bodies = [], [], [], [], []
+    for key in record_keys:
+        value, previous = records[key], get_previous(key)
+        if value == previous:
+            continue
+        version, kind = unpack_header(value or previous or b"")
+        positions.append(unpack_key(key)[2])
+        versions.append(version)
+        kinds.append(kind if value else 0)
+        created.append(previous is None)
+        bodies.append(value[header_size:] if value else b"")
+    columns.positions.extend(positions)
+    columns.versions.extend(versions)
+    columns.kinds.extend(kinds)
+    columns.created.extend(created)
+    columns.bodies.extend(bodies)
+
+
+def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:
+    """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
+    prefix_size = keys.INDEX.size
+    # The key that is only a prefix holds the progress of a build.
+    for key in sorted(key for key in entries if key.startswith(schema.dictionary_prefixes) and len(key) > prefix_size):
+        owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])
+        if (rid := entries[key]) is not None:
+            owner.cluster, owner.position = keys.ENTRY_RID.unpack(rid)
+
+
+def _append_change(working: WorkingState, command: Command, position: ChangePosition, change: Change) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    change.position.index, change.position.number = position
+    change.time_ms, change.user = state.time_ms, command.user
+    change.statement_id = command.write.statement_id or derive_statement_id(*position)
+    key = CHANGE_KEY.pack(*position, state.end_offset, state.time_ms)
+    value = change.SerializeToString(deterministic=True)
+    working.pending.put(CHANGES, key, value)
+    working.set_change_log(replace(state, last=position, end_offset=state.end_offset + len(key) + len(value)))
+
+
+# --- other commands
+
+
+def record_command(
+    working: WorkingState,
+    command: Command,
+    position: ChangePosition,
+    databases_before: Mapping[str, DatabaseSchema],
+    index_entries: Changes,
+) -> None:
+    """Add the changes of a command that is no write. The change log must be on, and the command not flushed yet.
+
+    Args:
+        working: the state after the command.
+        command: the command.
+        position: its position.
+        databases_before: the databases before the command.
+        index_entries: the index entries that the command has changed.
+    """
+    if databases_before is working.state.databases and not index_entries:
+        return
+    before = {schema.id: schema for schema in databases_before.values()}
+    after = {schema.id: schema for schema in working.state.databases.values()}
+    changes = []
+    for database_id, schema in sorted((before | after).items()):
+        change = Change(database_id=database_id, database=schema.name, hidden=True)
+        if before.get(database_id) is not after.get(database_id):
+            _describe_definition_change(working, change, before.get(database_id), after.get(database_id))
+        if index_entries and schema.dictionary_prefixes:
+            _add_key_owners(change, schema, index_entries)
+        if schema.name != SYSTEM and (change.HasField("schema") or change.key_owners):
+            changes.append(change)
+    # A database loses a name before another one gets it.
+    for change in sorted(changes, key=lambda change: change.schema.published):
+        _append_change(working, command, position, change)
+
+
+def _describe_definition_change(
+    working: WorkingState, change: Change, old: DatabaseSchema | None, new: DatabaseSchema | None
+) -> None:
+    """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
+    was_visible, described = old is not None and not old.importing, change.schema
+    if new is None:
+        described.dropped, change.hidden = True, not was_visible
+        return
+    described.definition.CopyFrom(_build_full_definition(working, new))
+    if old is None:
+        described.created, change.hidden = True, new.importing
+        return
+    # A comparison of definitions would miss a record cluster that is dropped and created again.
+    dropped_clusters = {
+        keys.CLUSTER.unpack(begin)[1]
+        for family, begin, _ in working.pending.deleted_ranges
+        if family == RECORDS and len(begin) == keys.CLUSTER.size
+    }
+    described.dropped_clusters.extend(sorted(dropped_clusters))
+    described.published_clusters.extend(
+        cluster.id
+        for cluster in old.message.clusters
+        if cluster.importing
+        and cluster.id in new.clusters.keys() - dropped_clusters
+        and not new.clusters[cluster.id].importing
+    )
+    described.published = old.importing and not new.importing
+    described.former_name = "" if old.name == new.name else old.name
+    has_lost_records = any(cluster.id in dropped_clusters and not cluster.importing for cluster in old.message.clusters)
+    change.hidden = new.importing or not (has_lost_records or _get_visible_part(old) != _get_visible_part(new))
+
+
+def _get_visible_part(schema: DatabaseSchema) -> Database:
+    """Return a definition without what the first steps of a merge change."""
+    message = Database()
+    message.CopyFrom(schema.message)
+    del message.clusters[:]
+    message.clusters.extend(cluster for cluster in schema.message.clusters if not cluster.importing)
+    message.changed_at = 0
+    return message
+
+
+def _build_full_definition(working: WorkingState, schema: DatabaseSchema) -> Database:
+    """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
+    message, pending = working.get_definition_with_counters(schema), working.pending
+    stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))
+    counted_clusters = {keys.parse_counters_key(key)[1] for key, _ in stored_rows}
+    counted_clusters.update(cluster for database_id, cluster in pending.counters if database_id == schema.id)
+    for cluster in counted_clusters - schema.clusters.keys():
+        if next_position := pending.get_counter(schema.id, cluster)[0]:
+            message.allocation.dropped_clusters[cluster] = next_position
+    message.allocation.next_cluster, message.allocation.next_index = working.get_next_ids(schema.id)
+    return message
