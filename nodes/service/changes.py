@@ -143,7 +143,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         send_at_s = 0.0
         while True:
             step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
-            if step.was_sent:
+            if step.has_answer:
                 send_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
             if step.is_database_gone:
                 raise UnknownDatabase(database=request.database)
@@ -181,7 +181,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
             )
         except (DamagedStore, DiskFailed) as error:
             raise self._calls.report_damage(error) from error
-        if not (step.was_sent or needs_progress):
+        if not (step.has_answer or needs_progress):
             return step
         is_limited = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
         if is_limited and self._large_answers.locked():
@@ -192,20 +192,21 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         async with self._large_answers if is_limited else contextlib.nullcontext():
             for message in split_into_fragments(answer, get_max_response_bytes(request)):
                 await send_stream_message(context, message, self._stall_s)
-        return step._replace(was_sent=True)
+        return step._replace(has_answer=True)
 
 
 class _WatchStep(NamedTuple):
     """Where a watch is after one read."""
 
     position: ChangePosition
-    was_sent: bool = False
+    # There is an answer for the client.
+    has_answer: bool = False
     is_at_end: bool = False
     is_database_gone: bool = False
 
 
 def _read_answer(store: Store, database: str, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
-    """Return the next encoded WatchResponse. `was_sent` says whether it has changes. An empty `database` means all."""
+    """Return the next encoded WatchResponse. An empty `database` stands for all."""
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
     response = WatchResponse(token=WatchToken(after.cluster_id, position).to_message(), time_ms=time_ms)

@@ -500,7 +500,7 @@ files.move(directory, new_directory)
         breaks="one wrong bit in RocksDB's MANIFEST makes a store lose the files of its last flush",
         kill="pytest tests/unit/nodes/store/test_rocksdb_files.py",
         where="nodes.store.engine:Engine.__init__",
-        changes={"check_manifest(directory)": "pass"},
+        changes={"check_manifest(directory)": "find_manifest(directory)"},
     ),
     Mutant(
         "log-is-compacted-before-the-store-is-durable",
