@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coordinator.drills.assertions import AssertionTask, DrillAssertion
+from coordinator.drills.assertion_process import AssertionTask
+from coordinator.drills.assertions import DrillAssertion
 from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.drills.assertions import DrillAssertion, assertions_from_messages, check_assertion
+from coordinator.drills.assertion_process import check_assertion
+from coordinator.drills.assertions import DrillAssertion, assertions_from_messages
 from coordinator.schedule.policies import BackupPolicySpec
 from quiesce.errors import InvalidDatabaseName, InvalidRequest
 from quiesce.limits import ASSERTIONS
