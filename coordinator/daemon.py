@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 from prometheus_client import Metric
 
+from coordinator.archive.supervisor import ArchiverSettings, ArchiveSupervisor
 from coordinator.backup.cluster import read_majority_clock_ms
 from coordinator.backup.jobs import BackupJobManager
 from coordinator.backup.lineage import LineageChecker
@@ -24,8 +25,15 @@ from coordinator.drills.drills import RestoreDrills
 from coordinator.drills.temporary_cluster import ScratchDirectory, TemporaryCluster
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
+from coordinator.health.report import build_archive_status
 from coordinator.monitoring.heartbeats import Heartbeats
-from coordinator.monitoring.metrics import CoordinatorMetrics, FreeSpaceReader, MetricsState, build_condition_metrics
+from coordinator.monitoring.metrics import (
+    CoordinatorMetrics,
+    FreeSpaceReader,
+    MetricsState,
+    build_archive_metrics,
+    build_condition_metrics,
+)
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
 from coordinator.monitoring.webhook import Webhook
 from coordinator.recovery.jobs import RecoveryJobs
@@ -223,6 +231,18 @@ async def _serve_cluster(
             locate=locate_repository,
             find_stall=repositories.find_stall,
         )
+        archive = ArchiveSupervisor(
+            client=client,
+            leadership=leadership,
+            policies=policies,
+            scheduler=scheduler,
+            repositories=repositories,
+            histories=jobs.histories,
+            locate=locate_repository,
+            settings=ArchiverSettings(
+                config.cluster, config.transfer_directory / "archiver", config.timeouts.stall_ms / 1000
+            ),
+        )
         policy_pb2_grpc.add_PoliciesServicer_to_server(
             PoliciesService(
                 policies=policies,
@@ -230,6 +250,7 @@ async def _serve_cluster(
                 clock=clock_ms,
                 locate=locate_repository,
                 lock_days=repositories.read_lock_days,
+                admit=archive.admit_policy,
             ),
             server.grpc,
         )
@@ -258,7 +279,7 @@ async def _serve_cluster(
         )
         repositories.on_accepted = copier.reset_backoff
         missing = MissingSnapshotMonitor(client, known_repositories, clock_ms)
-        jobs.on_ended.append(missing.wake)
+        jobs.on_ended += [missing.wake, archive.refresh_window]
 
         def wake_after_backup() -> None:
             pruner.wake()
@@ -332,13 +353,14 @@ async def _serve_cluster(
         async def collect_metrics() -> list[Metric]:
             return [
                 *await metrics.collect(),
+                *build_archive_metrics(build_archive_status(monitor.state)),
                 *build_condition_metrics(monitor.conditions),
                 *build_request_metrics(server.requests),
             ]
 
         endpoint = serve_metrics(config.metrics, collect_metrics, jobs.ready.is_set)
         leader_loops = [
-            jobs.run_as_leader, scheduler.run, recoveries.run_as_leader,
+            jobs.run_as_leader, scheduler.run, recoveries.run_as_leader, lambda: archive.run(jobs.ready),
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
         ]  # fmt: skip
         audit_task = (

@@ -616,6 +616,17 @@ class ArchiveAdvanced(QuiesceError, status=Status.ABORTED):
     """Another archiver has written change file {number} in repository {repository}. Continue after the last file."""
 
 
+class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The archive in repository {repository} has other changes than the cluster after position {position}: the cluster
+    was set back to an earlier state. To get those changes back, restore with `--at end`. To continue with the present
+    data, give the policy another repository.
+    """
+
+
+class ArchiverFailed(QuiesceError, status=Status.ABORTED):
+    """The archiver has failed: {detail}. The coordinator starts another one. If this repeats, read its log."""
+
+
 class ArchiveGap(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has a gap from {start} to {end}: {cause}. Choose a time before the gap, or
     after the first snapshot that follows it.
@@ -996,6 +1007,12 @@ class UnknownPolicy(QuiesceError, status=Status.NOT_FOUND):
 
 class PolicyExists(QuiesceError, status=Status.ALREADY_EXISTS):
     """Policy `{policy}` already exists. To change it, see `quiesce policies update --help`."""
+
+
+class ContinuousPolicyExists(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """Policy `{policy}` already has continuous backup, and a cluster has only one such policy. To keep the changes in
+    a second repository, give that policy --copy-to. To turn it off: `quiesce policies update {policy} --no-continuous`.
+    """
 
 
 # --- retention

@@ -7,9 +7,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from quiesce.records.changes import ChangePosition
 from quiesce.text import format_rfc3339
 from quiesce.v1.backup_pb2 import Job
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -18,8 +19,8 @@ from quiesce.v1.snapshot_pb2 import SnapshotSummary
 TIMESTAMP_FIELDS = frozenset(
     (
         "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "created_ms",
-        "delete_before_ms", "ended_ms", "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms",
-        "recorded_ms", "since_ms", "started_ms", "time_ms", "verified_ms", "written_ms",
+        "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "last_success_ms", "last_verified_ms", "log_time_ms",
+        "next_ms", "recorded_ms", "since_ms", "start_ms", "started_ms", "time_ms", "verified_ms", "written_ms",
     )
 )  # fmt: skip
 
@@ -122,4 +123,18 @@ def health_to_json(report: HealthReport) -> dict[str, Any]:
             fields_to_json(coordinator, "address", "version", "leads", "answers") for coordinator in report.coordinators
         ],
         "conditions": [fields_to_json(condition, *names) for condition in report.conditions],
+        "archive": _archive_to_json(report.archive) if report.HasField("archive") else None,
+    }
+
+
+def _archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
+    return {
+        **fields_to_json(archive, "policy", "repository", "lag_ms"),
+        "position": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,
+        "window": [fields_to_json(period, "start_ms", "end_ms") for period in archive.periods if not period.gap],
+        "gaps": [
+            fields_to_json(period, "start_ms", "end_ms") | {"reason": period.gap}
+            for period in archive.periods
+            if period.gap
+        ],
     }

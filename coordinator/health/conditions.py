@@ -45,6 +45,7 @@ class ConditionKind(StrEnum):
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
+    CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
     DISK_LOW = "disk-low", Topic.DISKS
     SPACE_HELD = "space-held", Topic.DISKS
@@ -63,6 +64,8 @@ class ConditionKind(StrEnum):
     SNAPSHOT_TOO_OLD = "snapshot-too-old", Topic.BACKUPS
     BACKUP_FAILED = "backup-failed", Topic.BACKUPS
     COPY_BEHIND = "copy-behind", Topic.BACKUPS
+    ARCHIVE_BEHIND = "archive-behind", Topic.BACKUPS
+    ARCHIVE_GAP = "archive-gap", Topic.BACKUPS
     DRILL_FAILED = "drill-failed", Topic.BACKUPS
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES

@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from coordinator.archive.model import ArchiveStateStore
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRegistry
 from coordinator.health.report import build_report
@@ -104,6 +105,7 @@ class HealthMonitor(ConditionsServicer):
         # By the field of HealthState that they fill.
         self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "policies": load_policies,
+            "archive": ArchiveStateStore(client).load_state,
             "missing": load_missing_counts,
             "spaces": read_spaces,
         }

@@ -34,6 +34,9 @@ _MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
 _DELIVERY_MARGIN_MS = 120_000
 _MAX_COPY_DELAY_MS = 12 * _HOUR_MS
 _MAX_DRILL_DELAY_MS = DAY_MS
+# A takeover by another coordinator takes less time. An idle archiver reports every five seconds.
+_ARCHIVE_DELAY_WARNING_MS, _ARCHIVE_DELAY_ERROR_MS = 30_000, 120_000
+_MAX_CHANGE_TIME_LEAD_MS = 10_000
 # Without a schedule, monthly restore drills are recent enough.
 _MAX_DRILL_AGE_MS = 35 * DAY_MS
 # A node catches up for a moment after each start and each backup.
@@ -160,6 +163,20 @@ def _check_clocks(state: HealthState) -> Iterator[Condition]:
                 f"The clock of {name} is {skew}.",
                 "Synchronize the clocks of all machines with NTP, for example with chrony.",
             )  # fmt: skip
+
+
+def _check_change_time(state: HealthState) -> Iterator[Condition]:
+    """The time of changes never goes back. If most clocks were ahead, it stands still until they reach it again."""
+    statuses = state.statuses.values()
+    time_ms = max((status.change_log.time_ms for status in statuses), default=0)
+    lead_ms = time_ms - max((status.clock_ms for status in statuses), default=0)
+    if lead_ms > _MAX_CHANGE_TIME_LEAD_MS:
+        yield Condition(
+            Kind.CHANGE_TIME_AHEAD, "", _WARNING,
+            f"Changes get a time that is {format_duration(lead_ms / 1000)} ahead, because clocks were wrong.",
+            f"Until {format_time(time_ms)}, give --at a log position, or use --before. To get correct times sooner, "
+            "turn continuous backup off, and turn it on with another repository.",
+        )  # fmt: skip
 
 
 def _check_versions(state: HealthState) -> Iterator[Condition]:
@@ -346,6 +363,8 @@ def _check_policies(state: HealthState) -> Iterator[Condition]:
         )  # fmt: skip
     for policy in state.policies:
         yield from _check_backups(policy, state.now_ms)
+        if policy.spec.continuous_ms:
+            yield from _check_archive(policy, state)
         yield from _check_copies(policy, state.now_ms)
         yield from _check_drills(policy, state.now_ms)
 
@@ -379,7 +398,7 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             Kind.SNAPSHOT_TOO_OLD, name, _ERROR, summary, remedy, _format_run_command(policy),
             f"A backup was due at {format_time(schedule.find_next_ms(since_ms))}",
         )  # fmt: skip
-    elif not backups.last_success_ms and not policy.paused and not failures:
+    elif not backups.last_success_ms and not policy.paused and not failures and not policy.spec.continuous_ms:
         summary = f"Policy {name} has made no snapshot yet."
         yield Condition(Kind.NO_SNAPSHOT, name, _WARNING, summary, "Try it now.", _format_run_command(policy))
     if failures:
@@ -389,9 +408,41 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
             _format_run_command(policy), backups.last_error,
         )  # fmt: skip
     if policy.paused:
+        effect = ", so no changes are archived" if policy.spec.continuous_ms else ""
         yield Condition(
-            Kind.POLICY_PAUSED, name, _WARNING, f"Policy {name} is paused.", "Resume it, or delete it.",
+            Kind.POLICY_PAUSED, name, _WARNING, f"Policy {name} is paused{effect}.", "Resume it, or delete it.",
             f"quiesce policies resume {name}",
+        )  # fmt: skip
+
+
+def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Condition]:
+    name, archive = policy.spec.name, state.archive
+    window = archive and archive.window
+    if window is not None and (gap := window.new_gap) is not None:
+        remedy = "The times in the gap are lost. Find the cause. This warning ends with the next backup."
+        if window.needs_snapshot:
+            remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."
+        yield Condition(
+            Kind.ARCHIVE_GAP, name, _ERROR if window.needs_snapshot else _WARNING,
+            f"The archive of policy {name} has a gap from {format_time(gap.start_ms)} to {format_time(gap.end_ms)}.",
+            remedy, _format_run_command(policy), f"Cause: {gap.gap}",
+        )  # fmt: skip
+    elif (window is None or window.needs_snapshot) and not policy.paused:
+        yield Condition(
+            Kind.NO_SNAPSHOT, name, _WARNING, f"Policy {name} has no snapshot from which its changes can be restored.",
+            "Its backup starts by itself: see `quiesce jobs`.", _format_run_command(policy),
+        )  # fmt: skip
+    if archive is None or policy.paused:
+        return
+    delay_ms = archive.compute_delay_ms(state.now_ms)
+    if archive.error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
+        since = format_time(state.now_ms - delay_ms)
+        yield Condition(
+            Kind.ARCHIVE_BEHIND, name, _ERROR if delay_ms > _ARCHIVE_DELAY_ERROR_MS else _WARNING,
+            f"The archive of policy {name} is {format_duration(delay_ms // 1000)} behind: it ends at {since}.",
+            "Check the repository, and read the log of the leading coordinator. Archiving continues by itself. If the "
+            "change log becomes full before that, the archive gets a gap.",
+            detail=archive.error,
         )  # fmt: skip
 
 
@@ -517,6 +568,7 @@ _RULES = (
     _check_certificates,
     _check_web_servers,
     _check_clocks,
+    _check_change_time,
     _check_versions,
     _check_indexes,
     _check_recovery_kit,

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple, TypeVar
 
+from coordinator.archive.model import ArchiveState
 from coordinator.schedule.policies import BackupPolicy
 from quiesce.client import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
@@ -73,6 +74,8 @@ class HealthState:
     policies: Sequence[BackupPolicy] | None = None
     # The names of the policies that have a heartbeat in the configuration.
     expected_policies: Collection[str] = ()
+    # None: continuous backup is off, or has not begun.
+    archive: ArchiveState | None = None
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
     # By the name of the repository: its free space, and the number of snapshots that have disappeared.

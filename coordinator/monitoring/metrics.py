@@ -19,6 +19,7 @@ from coordinator.repositories.access import BackgroundThreads
 from coordinator.schedule.policies import BackupPolicy, RunKind
 from quiesce import __version__
 from quiesce.errors import QuiesceError, RepositoryBusy
+from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_repository_address
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 
@@ -61,6 +62,31 @@ def build_condition_metrics(conditions: Sequence[Condition]) -> list[Metric]:
     return [
         build_gauge("condition", "1 for each condition of `quiesce status`.", series, ["kind", "subject", "severity"]),
         build_gauge("conditions", "Number of conditions by severity.", counts, ["severity"]),
+    ]
+
+
+def build_archive_metrics(status: ArchiveStatus | None) -> list[Metric]:
+    """Return the lag and the window of continuous backup. Without it, the metrics have no series."""
+    if status is None:
+        return []
+    ranges = [period for period in status.periods if not period.gap]
+    gauges = [
+        ("archive_lag_seconds", "Time since the archive last had all changes.", [status.lag_ms / 1000]),
+        ("archive_gaps", "Number of gaps in the archive.", [len(status.periods) - len(ranges)]),
+        (
+            "recovery_window_start_timestamp_seconds",
+            "The start of the newest unbroken part of the recovery window.",
+            [period.start_ms / 1000 for period in ranges[-1:]],
+        ),
+        (
+            "recovery_window_end_timestamp_seconds",
+            "The latest time that can be restored.",
+            [period.end_ms / 1000 for period in ranges[-1:]],
+        ),
+    ]
+    return [
+        build_gauge(name, help_text, [((status.policy,), value) for value in values], ["policy"])
+        for name, help_text, values in gauges
     ]
 
 

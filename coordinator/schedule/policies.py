@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -445,6 +445,11 @@ class BackupPolicy:
                     )
             policy = policy.with_event(now_ms, text)
         return policy
+
+
+def find_continuous_policy(policies: Iterable[BackupPolicy]) -> BackupPolicy | None:
+    """Return the policy with continuous backup. A cluster has one at most."""
+    return next((policy for policy in policies if policy.spec.continuous_ms), None)
 
 
 def build_run_id(policy_name: str, due_ms: int, attempt: int) -> str:

@@ -54,10 +54,11 @@ _MAX_ATTEMPTS = 5
 
 
 class PolicyStore(DocumentStore[BackupPolicy]):
-    """Reads and writes policies."""
+    """Reads and writes policies. `on_changed` is called after a request has changed or deleted one."""
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(client, POLICIES)
+        self.on_changed: Callable[[], None] = lambda: None
 
     async def add_policy(self, policy: BackupPolicy) -> None:
         """Write a new policy.
@@ -118,6 +119,7 @@ class PolicyStore(DocumentStore[BackupPolicy]):
                 if not retries_left:
                     raise
                 continue
+            self.on_changed()
             return entry
         raise AssertionError
 
@@ -136,6 +138,7 @@ class PolicyStore(DocumentStore[BackupPolicy]):
                 if not retries_left:
                     raise
                 continue
+            self.on_changed()
             return
 
 
@@ -240,8 +243,10 @@ class Scheduler:
                     break
         return max(0.0, wait_s)
 
-    async def start_manual_backup(self, policy_name: str) -> BackupPolicy:
+    async def start_manual_backup(self, policy_name: str, reason: str = "") -> BackupPolicy:
         """Start a manual backup. If a backup of the policy is running, the new one waits for its end.
+
+        `reason` goes into the history of the policy.
 
         Raises:
             UnknownPolicy: no policy has this name.
@@ -251,6 +256,7 @@ class Scheduler:
         now_ms = self._clock()
 
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
+            policy = policy.with_event(now_ms, reason) if reason else policy
             return policy.apply_decisions(RunKind.BACKUP, *policy.backups.table.start_manual_run(now_ms), now_ms)
 
         entry = await self._policies.update_policy(policy_name, add_manual_run)

@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -223,7 +224,7 @@ class PoliciesService(PoliciesServicer):
     """Implements `Policies` of policy.proto.
 
     `clock` returns Unix milliseconds; `locate` returns a repository's path. `lock_days` returns for how many days the
-    repository at a path locks its snapshots.
+    repository at a path locks its snapshots. New settings are stored inside the context of `admit`.
     """
 
     def __init__(
@@ -234,7 +235,9 @@ class PoliciesService(PoliciesServicer):
         clock: Callable[[], int],
         locate: Callable[[str], str],
         lock_days: Callable[[str], Awaitable[int]],
+        admit: Callable[[BackupPolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
+        self._admit = admit
         self._policies = policies
         self._scheduler = scheduler
         self._clock = clock
@@ -247,22 +250,23 @@ class PoliciesService(PoliciesServicer):
         spec = spec_from_message(request.spec)
         await self._validate_spec(spec)
         policy = BackupPolicy.from_spec(spec, now_ms).with_event(now_ms, "created")
-        await self._policies.add_policy(policy)
+        async with self._admit(spec):
+            await self._policies.add_policy(policy)
         self._scheduler.wake()
         return await self._to_message_with_warnings(policy)
 
     async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Change some settings of a policy."""
-        await self._validate_spec(
-            apply_spec_update((await self._policies.find_policy(request.name)).value.spec, request)
-        )
+        spec = apply_spec_update((await self._policies.find_policy(request.name)).value.spec, request)
+        await self._validate_spec(spec)
         changed_fields = ", ".join(request.fields.paths)
 
         def apply_update(policy: BackupPolicy) -> BackupPolicy:
             # Apply the change to the stored policy, because another request may have changed other settings.
             return policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
 
-        entry = await self._policies.update_policy(request.name, apply_update)
+        async with self._admit(spec):
+            entry = await self._policies.update_policy(request.name, apply_update)
         self._scheduler.wake()
         return await self._to_message_with_warnings(entry.value)
 

@@ -52,6 +52,10 @@ from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 
 _POLL_INTERVAL_S = 0.2
+_CONTINUOUS_NOTE = (
+    "\nContinuous backup is on. The recovery window begins with a snapshot, which is taken now if it is missing. "
+    "`quiesce status` shows the window."
+)
 
 
 @click.group(name="policies", invoke_without_command=True)
@@ -278,10 +282,8 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
     with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.create(spec)
     _print_policy_warnings(output, policy)
-    output.print_result(
-        policy_to_json(policy),
-        f'Policy "{name}" created. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.',
-    )
+    text = f'Policy "{name}" created. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.'
+    output.print_result(policy_to_json(policy), text + (_CONTINUOUS_NOTE if spec.continuous_ms else ""))
 
 
 def _print_policy_warnings(output: Output, policy: Policy) -> None:
@@ -335,6 +337,7 @@ def update_policy(
         text = f'Policy "{name}" changed. It is paused: quiesce policies resume {name}'
     else:
         text = f'Policy "{name}" changed. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.'
+        text += _CONTINUOUS_NOTE if spec.continuous_ms else ""
     output.print_result(policy_to_json(policy), text)
 
 
@@ -391,6 +394,9 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
         "Repository": spec.repository or "default of the coordinator",
         "Copies": "; ".join(map(format_copy_status, policy.copies)),
         "Budget": f"p99 {format_exact_duration(spec.latency_budget_ms)}" if spec.latency_budget_ms else "",
+        "Continuous": f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`"
+        if spec.continuous_ms
+        else "",
         "Keeps": format_retention_rules(spec.retention),
         "Last success": _format_time_in_policy_zone(policy, policy.last_success_ms)
         if policy.last_success_ms
@@ -507,6 +513,7 @@ def _describe_policy_loss(policy: Policy) -> str:
         f'This deletes policy "{policy.spec.name}" ({format_schedule(policy.spec.schedule)}). '
         f"Next run: {format_time(policy.next_ms)}. Last success: {format_time(policy.last_success_ms)}. "
         "Its snapshots are kept, and no rule deletes them any more."
+        + (" Continuous backup ends, and so does each watch." if policy.spec.continuous_ms else "")
     )
 
 

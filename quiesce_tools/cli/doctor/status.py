@@ -11,11 +11,15 @@ from coordinator.health.report import fetch_health
 from coordinator.health.state import HealthState
 from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode
-from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
+from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import health_to_json
+
+# The JSON form has more.
+_MAX_PERIODS = 7
 
 
 @click.command(name="status")
@@ -33,6 +37,7 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
     report, _ = asyncio.run(read_health(cluster, coordinator))
     conditions = list(map(Condition.from_message, report.conditions))
     lines = [_format_overview(report)] if report.cluster_id else []
+    lines += _format_archive(report.archive) if report.HasField("archive") else []
     for condition in conditions:
         lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
         if condition.detail:
@@ -51,6 +56,19 @@ async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, Hea
     """Return the result of `fetch_health`, with the credentials of the running command."""
     async with AsyncClient(cluster, name="quiesce status", **find_credentials(cluster)) as client:
         return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
+
+
+def _format_archive(archive: ArchiveStatus) -> list[str]:
+    """Return the lag, and the newest parts of the recovery window with the gaps between them."""
+    position = f"position {ChangePosition.from_message(archive.archived)}" if archive.HasField("archived") else ""
+    progress = f"archived up to {position}, lag {format_duration(archive.lag_ms / 1000)}" if position else "not begun"
+    lines = [f"Continuous backup of policy {archive.policy}: {progress}."]
+    for period in archive.periods[-_MAX_PERIODS:]:
+        times = f"{format_time(period.start_ms)} to {format_time(period.end_ms)}"
+        lines.append(
+            f"Gap: {times}: {escape_to_single_line(period.gap)}." if period.gap else f"Recovery window: {times}."
+        )
+    return lines
 
 
 def _format_overview(report: HealthReport) -> str:

@@ -1,0 +1,351 @@
+"""The archiver: a child process of the leading coordinator that watches the change log, and writes change files.
+
+It reads an `ArchiverTask` from standard input, and writes an `ArchiverReport` as a line of JSON after each file. Any
+error ends it. The coordinator then starts another one, which continues after the last file in the repository. So there
+is only one way to recover, whether an upload has failed, a process has died or another archiver was faster.
+
+It runs at normal priority, because it must keep up with the writes. See docs/decisions/0122.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import math
+import os
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import NoReturn, TypeVar
+
+import msgspec
+
+from coordinator.archive.model import REFRESH_SIGNAL, ArchiveProgress, ArchiverReport, ArchiverTask
+from coordinator.archive.window import WindowTracker
+from quiesce.client import AsyncClient
+from quiesce.errors import (
+    ArchiveDiverged,
+    ArchiveGap,
+    ChangesNotArchived,
+    DamagedObject,
+    QuiesceError,
+    RepositoryStalled,
+    WrongCluster,
+)
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.text import clock_ms, format_size
+from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive_format import FILE_BYTES, GROUP_FILES, count_changes_by_minute
+from quiesce_core.repository.archive_outline import describe_archive, select_base_snapshots, summarize_full_groups
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+Result = TypeVar("Result")
+REPORT_INTERVAL_S = 5.0
+# The minimum time between two files that are not full. Requests cost money.
+FLUSH_INTERVAL_S = 2.0
+# Without changes, an empty file says that time has passed. The first one comes soon after the last change.
+IDLE_PAUSES_S = (5.0, 55.0, 120.0)
+# The window is read from the repository after so many files, or after this time. Each group then gets its summary.
+_REFRESH_FILES, _REFRESH_INTERVAL_S = GROUP_FILES // 4, 3_600.0
+_REFRESH_RETRY_S = 30.0
+# Reading the window, or files for a comparison, may take thousands of requests.
+_LONG_READ_S = 1_800.0
+# An upload gets as much time as it needs at this rate.
+_MIN_BYTES_PER_S = 64 << 10
+# The cluster may elect a new leader meanwhile.
+_CALL_TIMEOUT_S = 30.0
+
+
+@dataclass(slots=True)
+class _Batch:
+    """All changes after the last file, up to `until`. No later change has a time before `time_ms`."""
+
+    until: ChangePosition
+    time_ms: int
+    # Like `time_ms`, but never ahead of this machine's clock.
+    complete_ms: int = 0
+    changes: list[Change] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def add_response(self, response: WatchResponse) -> None:
+        self.changes += response.changes
+        self.size_bytes += response.ByteSize() if response.changes else 0
+        self.until, self.time_ms = _get_position(response), max(self.time_ms, response.time_ms)
+        self.complete_ms = min(self.time_ms, clock_ms())
+
+
+class Archiver:
+    """Archives the changes of one cluster in one repository. `report` must not block for long."""
+
+    def __init__(self, task: ArchiverTask, client: AsyncClient, report: Callable[[ArchiverReport], None]) -> None:
+        self._task = task
+        self._client = client
+        self._report = report
+        self._change_log = ChangeLogStatus.FromString(task.change_log)
+        self._enabled_at = ChangePosition.from_message(self._change_log.enabled_at)
+        self._batch = _Batch(self._enabled_at, 0)
+        # The last file of this process, and the time up to which the archive is complete.
+        self._written: tuple[ChangePosition, int] | None = None
+        self._is_writing = False
+        self._window: WindowTracker | None = None
+        self._window_read_s, self._window_error = 0.0, ""
+        # The files that were written since the last read of the window began.
+        self._recent_files: list[tuple[ChangePosition, int, dict[int, int]]] = []
+        self._may_be_due, self._has_space, self._window_is_stale = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def run(self) -> NoReturn:
+        """Archive until an error occurs. Raises QuiesceError."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._report_regularly())
+                archive = await self._call_repository(self._open_archive)
+                end, responses = await self._resume(archive)
+                tasks.create_task(self._receive_changes(responses))
+                tasks.create_task(self._refresh_window(archive))
+                await self._write_files(archive, end)
+        except* QuiesceError as errors:
+            raise errors.exceptions[0] from None
+        raise AssertionError
+
+    def request_refresh(self) -> None:
+        """Read the window again, because snapshots were added or deleted."""
+        self._window_is_stale.set()
+
+    async def _call_repository(self, call: Callable[[], Result], extra_s: float = 0.0) -> Result:
+        timeout_s = self._task.stall_s + extra_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await asyncio.to_thread(call)
+        except TimeoutError:
+            raise RepositoryStalled(repository=self._location, seconds=f"{timeout_s:.0f}") from None
+
+    @property
+    def _location(self) -> str:
+        address = self._task.repository
+        return strip_profile(address) if address.startswith("s3://") else address
+
+    def _open_archive(self) -> Archive:
+        repository = open_repository(resolve_shared_repository(self._task.repository), expected=self._task.protection)
+        return Archive(repository, self._task.cluster_id)
+
+    # --- where to continue
+
+    def _watch(self, after: ChangePosition | None) -> AsyncIterator[WatchResponse]:
+        return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
+
+    async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
+        """Return the end of the archive, and the changes after it. Begin the archive, or record a gap, if necessary."""
+        end = await self._call_repository(archive.read_end)
+        complete_after = ChangePosition.from_message(self._change_log.complete_after)
+        if end is not None and end.position >= complete_after:
+            await self._check_same_history(archive, end.position, complete_after)
+            self._batch = _Batch(end.position, end.time_ms)
+            return end, self._watch(end.position)
+        # A full change log loses its oldest changes all the time. Without a snapshot, they could not be restored anyway.
+        is_trimmed = complete_after > self._enabled_at
+        start = await self._fetch_log_end() if is_trimmed else self._enabled_at
+        start_ms = await self._fetch_time_after(start)
+        if end is None:
+            end = await self._call_repository(lambda: archive.start(start, start_ms))
+        else:
+            reason, previous = self._explain_gap(end.position), end
+            hit_failpoint("archive.gap.before")
+            end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
+            hit_failpoint("archive.gap.after")
+        self._batch = _Batch(start, start_ms)
+        return end, self._watch(start)
+
+    def _explain_gap(self, end: ChangePosition) -> str:
+        if end < self._enabled_at:
+            return "continuous backup was off"
+        if end < ChangePosition.from_message(self._change_log.archived):
+            return "the repository has lost its last change files, or the policy used another repository"
+        limit = format_size(self._change_log.limit_bytes)
+        return f"the change log reached its limit of {limit} before its changes were archived"
+
+    async def _fetch_log_end(self) -> ChangePosition:
+        """Return a position that is after every write that was confirmed before."""
+        async with contextlib.aclosing(self._watch(None)) as responses:
+            token = WatchToken.from_message((await anext(responses)).token)
+        if token.cluster_id != self._task.cluster_id:
+            raise WrongCluster(actual=token.cluster_id, expected=self._task.cluster_id)
+        return token.position
+
+    async def _fetch_time_after(self, position: ChangePosition) -> int:
+        """Return a time between those of a position and of the next change."""
+        async with contextlib.aclosing(self._watch(position)) as responses:
+            while not (response := await anext(responses)).changes and not response.time_ms:
+                pass
+        return response.changes[0].time_ms if response.changes else response.time_ms
+
+    async def _check_same_history(self, archive: Archive, end: ChangePosition, complete_after: ChangePosition) -> None:
+        """Compare the last changes of the archive with the change log. Usually, these are none or those of one file.
+
+        A cluster that starts from old copies of its disks keeps its id, and uses the same positions for other changes.
+        The position that was last reported to it goes back with it, so the histories are equal up to there.
+
+        Raises:
+            ArchiveDiverged: they differ.
+        """
+        after = max(ChangePosition.from_message(self._change_log.archived), complete_after)
+        if end <= after:
+            return
+        diverged = ArchiveDiverged(repository=self._location, position=after)
+        if await self._fetch_log_end() < end:
+            raise diverged
+        archived, committed = hashlib.blake2b(), hashlib.blake2b()
+        try:
+            await self._call_repository(lambda: _hash_changes(archived, archive.read_changes(after, end)), _LONG_READ_S)
+        except (ArchiveGap, ChangesNotArchived, DamagedObject):
+            # No restore passes this place, so it cannot mix two histories.
+            return
+        async with contextlib.aclosing(self._watch(after)) as responses:
+            async for response in responses:
+                _hash_changes(committed, (change for change in response.changes if _get_change_position(change) <= end))
+                if _get_position(response) >= end:
+                    break
+        if archived.digest() != committed.digest():
+            raise diverged
+
+    # --- changes
+
+    async def _receive_changes(self, responses: AsyncIterator[WatchResponse]) -> None:
+        """Fill the next batch while the last one is uploaded. If it is full, the changes wait in the change log."""
+        async for response in responses:
+            self._batch.add_response(response)
+            self._may_be_due.set()
+            if self._batch.size_bytes >= FILE_BYTES:
+                self._has_space.clear()
+                await self._has_space.wait()
+
+    async def _write_files(self, archive: Archive, end: ArchiveEnd) -> NoReturn:
+        # The first file comes at once, also without changes. It fences the archiver of an earlier coordinator.
+        last_file_s, idle_files = -math.inf, 0
+        while True:
+            await self._wait_until_due(end, last_file_s, IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)])
+            batch, self._batch = self._batch, _Batch(self._batch.until, self._batch.time_ms, self._batch.complete_ms)
+            self._has_space.set()
+            last_file_s, idle_files = time.monotonic(), 0 if batch.changes else idle_files + 1
+            end = await self._write_batch(archive, end, batch)
+            del batch
+
+    async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
+        while (batch := self._batch).size_bytes < FILE_BYTES:
+            self._may_be_due.clear()
+            is_wanted = batch.changes or (self._window and self._window.has_snapshot_after_end(batch.until))
+            wait_s = last_file_s + (FLUSH_INTERVAL_S if is_wanted else idle_pause_s) - time.monotonic()
+            has_advanced = batch.until > end.position
+            if has_advanced and wait_s <= 0:
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s if has_advanced else None):
+                    await self._may_be_due.wait()
+
+    async def _write_batch(self, archive: Archive, end: ArchiveEnd, batch: _Batch) -> ArchiveEnd:
+        def append_changes() -> ArchiveEnd:
+            # After a wipe or a lost mount, the upload would succeed, but no restore could use it.
+            with archive.report_damage(name := archive.format_name(end.number)):
+                archive.repository.objects.get_size(name)
+            hit_failpoint("archive.append.before")
+            return archive.append(end, batch.changes, batch.until, batch.time_ms)
+
+        self._is_writing = True
+        new_end = await self._call_repository(append_changes, batch.size_bytes / _MIN_BYTES_PER_S)
+        hit_failpoint("archive.append.after")
+        if new_end.number // _REFRESH_FILES != end.number // _REFRESH_FILES:
+            self.request_refresh()
+        self._is_writing, self._written = False, (new_end.position, batch.complete_ms)
+        self._recent_files.append((new_end.position, new_end.time_ms, count_changes_by_minute(batch.changes)))
+        if self._window is not None:
+            self._window.add_files(*self._recent_files[-1])
+        self._send_report()
+        return new_end
+
+    # --- the window, and reports
+
+    async def _refresh_window(self, archive: Archive) -> NoReturn:
+        """Read the window, and write summaries. A failure is reported, but the changes matter more, so they continue."""
+
+        def read_window() -> WindowTracker:
+            bases = select_base_snapshots(archive.repository.list_snapshots(lambda _: None), archive.cluster_id)
+            return WindowTracker(describe_archive(archive), bases, self._enabled_at)
+
+        while True:
+            self._window_is_stale.clear()
+            self._recent_files.clear()
+            began_s, pause_s = time.monotonic(), _REFRESH_INTERVAL_S
+            try:
+                window = await self._call_repository(read_window, _LONG_READ_S)
+                for file in self._recent_files:
+                    window.add_files(*file)
+                self._window, self._window_read_s = window, began_s
+                self._may_be_due.set()
+                self._send_report()
+                await self._call_repository(lambda: summarize_full_groups(archive), _LONG_READ_S)
+                self._window_error = ""
+            except QuiesceError as error:
+                self._window_error, pause_s = error.message(), _REFRESH_RETRY_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._window_is_stale.wait()
+
+    async def _report_regularly(self) -> NoReturn:
+        while True:
+            if self._written is not None and not self._is_writing and not self._batch.changes:
+                self._written = self._written[0], self._batch.complete_ms
+            self._send_report()
+            await asyncio.sleep(REPORT_INTERVAL_S)
+
+    def _send_report(self) -> None:
+        progress = self._written and ArchiveProgress(*self._written, self._window and self._window.describe())
+        self._report(ArchiverReport(progress, self._window_read_s, self._window_error))
+
+
+def _get_position(response: WatchResponse) -> ChangePosition:
+    return ChangePosition.from_message(response.token.position)
+
+
+def _get_change_position(change: Change) -> ChangePosition:
+    return ChangePosition.from_message(change.position)
+
+
+def _hash_changes(digest: hashlib.blake2b, changes: Iterable[Change]) -> None:
+    for change in changes:
+        digest.update(change.SerializeToString(deterministic=True))
+
+
+async def _run_task(task: ArchiverTask, report: Callable[[ArchiverReport], None]) -> NoReturn:
+    async with AsyncClient(
+        task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
+    ) as client:
+        archiver = Archiver(task, client, report)
+        asyncio.get_running_loop().add_signal_handler(REFRESH_SIGNAL, archiver.request_refresh)
+        try:
+            await archiver.run()
+        except QuiesceError as error:
+            report(ArchiverReport(error=error.message()))
+        # A thread may hang in the repository, and Python would wait for it.
+        os._exit(1)
+
+
+def main() -> None:
+    """Run the task on standard input."""
+    # Lines of the log must not get between the reports.
+    reports = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+
+    def write_report(report: ArchiverReport) -> None:
+        reports.write(msgspec.json.encode(report) + b"\n")
+        reports.flush()
+
+    asyncio.run(_run_task(msgspec.json.decode(sys.stdin.buffer.read(), type=ArchiverTask), write_report))
+
+
+if __name__ == "__main__":
+    main()

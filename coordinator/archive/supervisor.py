@@ -1,0 +1,387 @@
+"""Makes the cluster do what the policy with continuous backup says. It runs in the leading coordinator.
+
+`ArchiveSupervisor` follows the policies: it turns the change log on and off, and starts the backups that the archive
+needs. `_ArchiverRunner` keeps one archiver alive, and passes its reports on to the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from coordinator.archive.model import (
+    REFRESH_SIGNAL,
+    ArchiverReport,
+    ArchiverTask,
+    ArchiveState,
+    ArchiveStateStore,
+    Period,
+    WindowState,
+)
+from coordinator.backup.lineage import LineageChecker
+from coordinator.repositories.access import Repositories, RepositoryThreads
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, find_continuous_policy
+from coordinator.schedule.scheduler import PolicyStore, Scheduler, run_periodically
+from coordinator.state.leadership import Leadership
+from coordinator.transfer.process import Spool
+from quiesce.client import AsyncClient
+from quiesce.errors import ArchiverFailed, ContinuousPolicyExists, LevelTooLow, QuiesceError
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.text import clock_ms, format_duration
+from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce_core.base.failpoints import get_failpoint_environment, hit_failpoint
+from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code
+
+log = structlog.get_logger("archive")
+
+# A coordinator that does not lead may have changed the policy.
+CHECK_INTERVAL_S = 5.0
+_RETRY_S = 1.0
+# The state is written after each change, and after this time. So a late write of an earlier leader does not stay.
+_MAX_PUBLISH_PAUSE_S = 60.0
+# The pause before an archiver is started again. It doubles as long as no archiver writes a file.
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
+# An archiver reports every five seconds. On a busy machine, the start of Python may take longer.
+_SILENCE_S, _START_TIMEOUT_S = 30.0, 120.0
+# If a backup for the archive has failed with all its retries, or was cancelled, the next one starts after this time.
+_BACKUP_PAUSE_S = 600.0
+_ARCHIVER_MODULE = f"{__package__}.archiver"
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiverSettings:
+    """The addresses of the nodes, a directory for the archiver, and the maximum time of a small request."""
+
+    cluster: Sequence[str]
+    directory: Path
+    stall_s: float
+
+
+class ArchiveSupervisor:
+    """Runs continuous backup. `locate` returns the address of the repository that a policy names."""
+
+    def __init__(
+        self,
+        *,
+        client: AsyncClient,
+        leadership: Leadership,
+        policies: PolicyStore,
+        scheduler: Scheduler,
+        repositories: Repositories,
+        histories: LineageChecker,
+        locate: Callable[[str], str],
+        settings: ArchiverSettings,
+    ) -> None:
+        self._client = client
+        self._leadership = leadership
+        self._policies = policies
+        self._scheduler = scheduler
+        self._locate = locate
+        self._states = ArchiveStateStore(client)
+        self._wake_event = asyncio.Event()
+        self._create_runner = partial(
+            _ArchiverRunner,
+            client=client,
+            leadership=leadership,
+            repositories=repositories,
+            threads=RepositoryThreads(repositories.known_repositories),
+            histories=histories,
+            settings=settings,
+            spool=Spool(settings.directory, max_bytes=0, max_transfers=1),
+            on_window=self._wake_event.set,
+        )
+        self._running: tuple[_ArchiverRunner, asyncio.Task[None]] | None = None
+        # A request must not turn the change log on between "no policy needs it" and turning it off.
+        self._switch_lock = asyncio.Lock()
+        # What the policy last said about its snapshots.
+        self._snapshots_key: object = None
+        # When this process may start the next backup for the archive, on the monotonic clock, and after which gap.
+        self._next_backup_s = -math.inf
+        self._backup_gap: Period | None = None
+        policies.on_changed = self._wake_event.set
+
+    @contextlib.asynccontextmanager
+    async def admit_policy(self, spec: BackupPolicySpec) -> AsyncIterator[None]:
+        """Turn the change log on if a policy needs it. The block stores the policy.
+
+        So each write after the answer to the request is in the change log.
+
+        Raises:
+            ContinuousPolicyExists: another policy has continuous backup.
+            LevelTooLow: a node may be too old for the change log.
+            NotLeading: another coordinator leads.
+        """
+        if not spec.continuous_ms:
+            yield
+            return
+        self._leadership.check_is_leader()
+        async with self._switch_lock:
+            other = await self._load_policy()
+            if other is not None and other.spec.name != spec.name:
+                raise ContinuousPolicyExists(policy=other.spec.name)
+            try:
+                if other is None:
+                    # The document comes first. If this process dies, the next one turns the change log off.
+                    await self._load_or_begin_state(self._locate(spec.repository_names[0]))
+                    await self._client.admin.set_change_log(enabled=True)
+                    hit_failpoint("archive.enabled")
+                yield
+            finally:
+                self._wake_event.set()
+
+    def refresh_window(self) -> None:
+        """Read the recovery window again, because snapshots were added or deleted."""
+        if self._running is not None:
+            self._running[0].refresh_window()
+        self._wake_event.set()
+
+    async def run(self, ready: asyncio.Event) -> None:
+        """Follow the policies until cancelled. The archiver is dead afterwards."""
+        await ready.wait()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                check = partial(self._check_policy, tasks)
+                await run_periodically(check, self._wake_event, retry_s=_RETRY_S, on_error=_log_cluster_failure)
+        finally:
+            self._running = None
+
+    async def _load_policy(self) -> BackupPolicy | None:
+        return find_continuous_policy(entry.value for entry in await self._policies.list_policies())
+
+    async def _check_policy(self, tasks: asyncio.TaskGroup) -> float:
+        async with self._switch_lock:
+            policy = await self._load_policy()
+            if policy is None:
+                await self._stop_runner()
+                await self._turn_off()
+            elif policy.paused:
+                # The change log stays as it is. So a short pause leaves no gap, and a restored cluster has no cost.
+                await self._stop_runner()
+            else:
+                runner = await self._start_runner(self._locate(policy.spec.repository_names[0]), tasks)
+                await self._back_up_if_needed(policy, runner)
+        return CHECK_INTERVAL_S
+
+    async def _turn_off(self) -> None:
+        # Without the document, no coordinator has turned the change log on.
+        for entry in await self._states.load_all():
+            self._leadership.check_is_leader()
+            with contextlib.suppress(LevelTooLow):
+                await self._client.admin.set_change_log(enabled=False)
+            hit_failpoint("archive.disabled")
+            await self._states.remove(entry)
+            log.info("continuous backup is off")
+
+    async def _load_or_begin_state(self, location: str) -> ArchiveState:
+        state = await self._states.load_state()
+        if state is None or state.location != location:
+            state = ArchiveState(self._client.cluster_id or "", location, since_ms=clock_ms())
+            await self._states.store_state(state)
+        return state
+
+    async def _start_runner(self, location: str, tasks: asyncio.TaskGroup) -> _ArchiverRunner:
+        """Return the runner for a repository. Start it if it does not run."""
+        if self._running is None or self._running[0].state.location != location:
+            await self._stop_runner()
+            runner = self._create_runner(await self._load_or_begin_state(location))
+            self._running, self._next_backup_s = (runner, tasks.create_task(runner.run())), -math.inf
+        return self._running[0]
+
+    async def _stop_runner(self) -> None:
+        if self._running is not None:
+            (_, task), self._running = self._running, None
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _back_up_if_needed(self, policy: BackupPolicy, runner: _ArchiverRunner) -> None:
+        """Start a backup if no snapshot is in the unbroken end of the archive: at first, and after a gap."""
+        if self._snapshots_key != (key := (policy.last_snapshot_id, policy.retained_ms)):
+            self._snapshots_key = key
+            runner.refresh_window()
+        if (window := runner.current_window) is None:
+            return
+        if not window.needs_snapshot or window.new_gap != self._backup_gap:
+            self._next_backup_s, self._backup_gap = -math.inf, window.new_gap
+        if window.needs_snapshot and not policy.backups.table.running and time.monotonic() > self._next_backup_s:
+            await self._scheduler.start_manual_backup(policy.spec.name, "continuous backup needs a snapshot")
+            self._next_backup_s = time.monotonic() + _BACKUP_PAUSE_S
+            hit_failpoint("archive.backup")
+
+
+class _ArchiverRunner:
+    """Keeps one archiver alive for the repository of `state`. `on_window` is called when it has read the window."""
+
+    def __init__(
+        self,
+        state: ArchiveState,
+        *,
+        client: AsyncClient,
+        leadership: Leadership,
+        repositories: Repositories,
+        threads: RepositoryThreads,
+        histories: LineageChecker,
+        settings: ArchiverSettings,
+        spool: Spool,
+        on_window: Callable[[], None],
+    ) -> None:
+        self.state = state
+        self._client = client
+        self._states = ArchiveStateStore(client)
+        self._leadership = leadership
+        self._repositories = repositories
+        self._threads = threads
+        self._histories = histories
+        self._settings = settings
+        self._spool = spool
+        self._on_window = on_window
+        self._state_changed = asyncio.Event()
+        self._is_repository_checked = False
+        # Set after its first report.
+        self._child: ChildCommand | None = None
+        # On the monotonic clock: when the snapshots last changed, and when the archiver last read them.
+        self._snapshots_changed_s, self._window_read_s = time.monotonic(), 0.0
+        self._pause_s = FIRST_PAUSE_S
+        self._reported: ChangePosition | None = None
+
+    @property
+    def current_window(self) -> WindowState | None:
+        """The recovery window, if the archiver has read it after the last change of the snapshots."""
+        return self.state.window if self._window_read_s > self._snapshots_changed_s else None
+
+    def refresh_window(self) -> None:
+        self._snapshots_changed_s = time.monotonic()
+        if self._child is not None:
+            self._child.send_signal(REFRESH_SIGNAL)
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._publish_states())
+            while True:
+                try:
+                    await self._run_archiver()
+                except QuiesceError as error:
+                    self._set_state(replace(self.state, error=error.message()))
+                await asyncio.sleep(self._pause_s)
+                self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+
+    async def _run_archiver(self) -> None:
+        """Run one archiver to its end. It is dead afterwards."""
+        self._leadership.check_is_leader()
+        location, known_repositories = self.state.location, self._repositories.known_repositories
+        # If the repository is away, the changes must already be collected.
+        change_log = await self._client.admin.set_change_log(enabled=True)
+        if not self._is_repository_checked:
+            # Threads that hang cannot be killed, so later attempts leave the repository to the child.
+            self._threads.check_not_stalled(location)
+            await self._repositories.check_writable(location)
+            await self._histories.check_history_conflicts(location, self._threads)
+            self._is_repository_checked = True
+        await known_repositories.load()
+        with self._spool.allocate_directory() as directory:
+            child = await self._start_child(change_log, directory.path)
+            try:
+                await self._read_reports(child)
+            finally:
+                self._child, self._window_read_s = None, 0.0
+                with contextlib.suppress(TimeoutError):
+                    await child.kill()
+
+    async def _start_child(self, change_log: ChangeLogStatus, directory: Path) -> ChildCommand:
+        location, known_repositories = self.state.location, self._repositories.known_repositories
+        task = ArchiverTask(
+            cluster=list(self._settings.cluster),
+            cluster_id=self.state.cluster_id,
+            repository=known_repositories.add_profile(location),
+            protection=known_repositories.get_expected_protection(location),
+            change_log=change_log.SerializeToString(),
+            stall_s=self._settings.stall_s,
+        )
+        try:
+            return await ChildCommand.start(
+                [],
+                module=_ARCHIVER_MODULE,
+                directory=directory,
+                log_path=directory / "log",
+                capture_stdout=True,
+                stdin=msgspec.json.encode(task),
+                variables={"GRPC_ENABLE_FORK_SUPPORT": "0", **get_failpoint_environment()},
+            )
+        except OSError as error:
+            raise ArchiverFailed(detail=f"no process could be started: {error}") from error
+
+    async def _read_reports(self, child: ChildCommand) -> None:
+        """Follow an archiver until it ends. Raises ArchiverFailed unless it has reported the reason."""
+        lines, timeout_s, report = child.read_lines(), _START_TIMEOUT_S, ArchiverReport()
+        try:
+            while True:
+                async with asyncio.timeout(timeout_s):
+                    line = await anext(lines, b"")
+                    # A killed process may leave half a line.
+                    if not line.endswith(b"\n"):
+                        ending = describe_exit_code(await child.wait())
+                        break
+                report, timeout_s = msgspec.json.decode(line, type=ArchiverReport), _SILENCE_S
+                if self._child is None:
+                    self._child = child
+                    self.refresh_window()
+                self._handle_report(report)
+        except TimeoutError:
+            raise ArchiverFailed(detail=f"its process was silent for {format_duration(timeout_s)}") from None
+        if not report.error:
+            log.warning("the archiver has ended", how=ending, log=child.read_last_log_line())
+            raise ArchiverFailed(detail=f"its process {ending}")
+
+    def _handle_report(self, report: ArchiverReport) -> None:
+        if (progress := report.progress) is None:
+            # Only a new file shows that the error of the previous archiver is over.
+            self._set_state(replace(self.state, error=report.error or self.state.error))
+            return
+        # Until this archiver has read the window, the last known one is better than none.
+        progress = replace(progress, window=progress.window or self.state.window)
+        self._set_state(replace(self.state, progress=progress, error=report.error))
+        self._pause_s = FIRST_PAUSE_S
+        if report.window_read_s != self._window_read_s:
+            self._window_read_s = report.window_read_s
+            self._on_window()
+
+    def _set_state(self, state: ArchiveState) -> None:
+        if state.error and state.error != self.state.error:
+            log.warning("changes are not archived", repository=state.location, error=state.error)
+        elif self.state.error and not state.error:
+            log.info("changes are archived again", repository=state.location)
+        gap = state.window and state.window.new_gap
+        if gap and gap != (self.state.window and self.state.window.new_gap):
+            log.error("the archive has a gap", repository=state.location, **msgspec.structs.asdict(gap))
+        if state != self.state:
+            self.state = state
+            self._state_changed.set()
+
+    async def _publish_states(self) -> None:
+        """Write the newest state to the cluster. If the cluster is slow, the archiver does not wait for it."""
+
+        async def publish_state() -> float:
+            self._leadership.check_is_leader()
+            state = self.state
+            await self._states.store_state(state)
+            if state.progress is not None and state.progress.position != self._reported:
+                await self._client.admin.report_archived(WatchToken(state.cluster_id, state.progress.position))
+                self._reported = state.progress.position
+                hit_failpoint("archive.reported")
+            return _MAX_PUBLISH_PAUSE_S
+
+        await self._state_changed.wait()
+        await run_periodically(publish_state, self._state_changed, retry_s=_RETRY_S, on_error=_log_cluster_failure)
+
+
+def _log_cluster_failure(error: QuiesceError) -> None:
+    log.warning("continuous backup cannot use the cluster", error=error.message())
