@@ -16,7 +16,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar
 
@@ -35,7 +35,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.text import clock_ms, format_size
+from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
@@ -136,7 +136,7 @@ class Archiver:
 
     # --- where to continue
 
-    def _watch(self, after: ChangePosition | None) -> AsyncIterator[WatchResponse]:
+    def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
     async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
@@ -147,7 +147,7 @@ class Archiver:
             await self._check_same_history(archive, end.position, complete_after)
             self._batch = _Batch(end.position, end.time_ms)
             return end, self._watch(end.position)
-        # A full change log loses its oldest changes all the time. Without a snapshot, they could not be restored anyway.
+        # A full change log loses its oldest changes all the time. They have no snapshot, so no restore needs them.
         is_trimmed = complete_after > self._enabled_at
         start = await self._fetch_log_end() if is_trimmed else self._enabled_at
         start_ms = await self._fetch_time_after(start)
@@ -166,8 +166,7 @@ class Archiver:
             return "continuous backup was off"
         if end < ChangePosition.from_message(self._change_log.archived):
             return "the repository has lost its last change files, or the policy used another repository"
-        limit = format_size(self._change_log.limit_bytes)
-        return f"the change log reached its limit of {limit} before its changes were archived"
+        return "the change log reached its limit before its changes were archived"
 
     async def _fetch_log_end(self) -> ChangePosition:
         """Return a position that is after every write that was confirmed before."""
@@ -270,7 +269,7 @@ class Archiver:
     # --- the window, and reports
 
     async def _refresh_window(self, archive: Archive) -> NoReturn:
-        """Read the window, and write summaries. A failure is reported, but the changes matter more, so they continue."""
+        """Read the window, and write summaries. A failure is reported, and does not stop the change files."""
 
         def read_window() -> WindowTracker:
             bases = select_base_snapshots(archive.repository.list_snapshots(lambda _: None), archive.cluster_id)
