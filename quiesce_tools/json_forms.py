@@ -123,11 +123,12 @@ def health_to_json(report: HealthReport) -> dict[str, Any]:
             fields_to_json(coordinator, "address", "version", "leads", "answers") for coordinator in report.coordinators
         ],
         "conditions": [fields_to_json(condition, *names) for condition in report.conditions],
-        "archive": _archive_to_json(report.archive) if report.HasField("archive") else None,
+        "archive": archive_to_json(report.archive) if report.HasField("archive") else None,
     }
 
 
-def _archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
+def archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
+    """Return the lag, the recovery window and the gaps of continuous backup in their JSON form."""
     return {
         **fields_to_json(archive, "policy", "repository", "lag_ms"),
         "position": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -16,12 +16,13 @@ from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATU
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.backup_pb2 import Job
+from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.history import Lineage
-from quiesce_tools.json_forms import fields_to_json, job_to_json, protection_to_json, summary_to_json
+from quiesce_tools.json_forms import archive_to_json, fields_to_json, job_to_json, protection_to_json, summary_to_json
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
@@ -78,6 +79,18 @@ class SnapshotInventory:
         command = ["quiesce", "restore", snapshot.id, "--repository", address, "--data", "restored"]
         return shlex.join(command) if address and not snapshot.damage else ""
 
+    def timeline_to_json(self, archive: ArchiveStatus, lineage: Lineage | None) -> dict[str, Any]:
+        """Return the time line of an archive as JSON. With `lineage`, it has the command that restores its end."""
+        status, command = self.repositories.get(archive.repository), []
+        if lineage is not None and status is not None and status.name in self.snapshots:
+            command = ["quiesce", "restore", "--at", "end", "--cluster-id", lineage.cluster_id]
+            command += ["--repository", status.address_with_profile, "--data", "restored"]
+        return archive_to_json(archive) | {
+            "snapshots_ms": list(archive.snapshots_ms),
+            "histograms": [fields_to_json(counts, "start_ms", "step_ms", "counts") for counts in archive.histograms],
+            "restore_command": shlex.join(command),
+        }
+
     def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
         repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
@@ -121,13 +134,20 @@ class BackupReader:
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 
-    async def read_overview(self, lineage: Lineage | None, zone: ZoneInfo) -> dict[str, Any]:
-        """Return the policies with their calendars, the snapshots, and the latest backups."""
+    async def read_overview(
+        self, lineage: Lineage | None, zone: ZoneInfo, fetch_report: Callable[[], Awaitable[HealthReport]]
+    ) -> dict[str, Any]:
+        """Return the policies with their calendars, the time line, the snapshots, and the latest backups."""
         now_ms = clock_ms()
         policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
         inventory = await self._build_inventory(policies, jobs)
         snapshots = inventory.select_by_history(lineage)
         newest = find_newest_snapshot(snapshots)
+        archive = (await fetch_report()).archive if any(policy.spec.continuous_ms for policy in policies) else None
+        window = [period for period in archive.periods if not period.gap] if archive else []
+        if newest is None or (window and window[-1].end_ms < newest.log_position.time_ms):
+            # The archive has stopped, or is about to reach the snapshot.
+            window = []
         calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
         offered = [
             snapshot
@@ -156,7 +176,8 @@ class BackupReader:
             }
 
         return {
-            "answer": build_restore_headline(snapshots, inventory.repository_errors),
+            "answer": build_restore_headline(snapshots, inventory.repository_errors, window[-1] if window else None),
+            "archive": archive and inventory.timeline_to_json(archive, lineage if window else None),
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [

@@ -16,6 +16,7 @@ from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration, format_exact_duration
 from quiesce.v1.backup_pb2 import Job, JobState
 from quiesce.v1.database_pb2 import Database
+from quiesce.v1.health_pb2 import ArchivePeriod
 from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
@@ -61,11 +62,14 @@ def find_newest_snapshot(snapshots: Iterable[SnapshotSummary]) -> SnapshotSummar
 
 
 def build_restore_headline(
-    snapshots: Sequence[SnapshotSummary], repository_errors: Mapping[str, QuiesceError] | None = None
+    snapshots: Sequence[SnapshotSummary],
+    repository_errors: Mapping[str, QuiesceError] | None = None,
+    window: ArchivePeriod | None = None,
 ) -> Headline:
     """Return the time to which the cluster can be restored.
 
-    `repository_errors` has the errors of repositories whose snapshots are unknown, by name.
+    `repository_errors` has the errors of repositories whose snapshots are unknown, by name. `window` is the part of the
+    recovery window that has the newest snapshot.
     """
     detail = " ".join(f"Repository {name}: {error.message()}" for name, error in (repository_errors or {}).items())
     notes: list[tuple[str | int, ...]] = []
@@ -75,13 +79,18 @@ def build_restore_headline(
     if newest is None:
         text = "Unknown, because a repository cannot be read." if repository_errors else "No. There is no snapshot."
         return Headline(Urgency.BAD, (text,), tuple(notes), detail)
-    parts = ("Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to ", newest.log_position.time_ms)
+    beginning = "Yes, to " if newest.complete else f"Only {', '.join(newest.databases)}, to "
+    parts: tuple[str | int, ...] = (beginning, newest.log_position.time_ms)
+    if window is not None:
+        parts = ("Yes, to any second from ", window.start_ms, " to ", window.end_ms)
     verified_position_ms = max(
         (snapshot.log_position.time_ms for snapshot in snapshots if snapshot.verified_ms), default=0
     )
     level = Urgency.WARN if notes or detail or not newest.complete else Urgency.GOOD
     if newest.verified_ms:
-        notes.append(("A test restore has verified this snapshot ", newest.verified_ms, "."))
+        notes.append(
+            (f"A test restore has verified {'the newest' if window else 'this'} snapshot ", newest.verified_ms, ".")
+        )
     elif verified_position_ms:
         notes.append(("The newest snapshot that a test restore has verified is from ", verified_position_ms, "."))
     return Headline(level, (*parts, "."), tuple(notes), detail)

@@ -32,6 +32,7 @@ from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import Database
+from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.snapshot.history import Lineage
@@ -149,9 +150,13 @@ class StatusPage:
             detail = f"No answer within {STATUS_REQUEST_S} s."
             return _build_error_response(HTTPStatus.GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", detail)
 
-    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
+    async def _fetch_report(self, request: WebRequest) -> HealthReport:
         client = request.session.client
         report, _ = await fetch_health(client, self._cluster, self._coordinator, client.credentials, refresh=False)
+        return report
+
+    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
+        report = await self._fetch_report(request)
         reported_keys = {(condition.kind, condition.subject) for condition in report.conditions}
         for condition in check_web_certificate(self._expiry, clock_ms()):
             if condition.key not in reported_keys:
@@ -174,7 +179,9 @@ class StatusPage:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
         except (ValueError, OSError):
             zone = ZoneInfo("UTC")
-        return await self._get_backup_reader(request).read_overview(await self._fetch_lineage(request), zone)
+        return await self._get_backup_reader(request).read_overview(
+            await self._fetch_lineage(request), zone, lambda: self._fetch_report(request)
+        )
 
     async def _read_repositories(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_repositories(await self._fetch_lineage(request))

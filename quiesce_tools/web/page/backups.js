@@ -5,6 +5,7 @@ import {
   CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatNumber, formatSize,
   usePolling,
 } from "./common.js";
+import { ArchiveTimeline } from "./timeline.js";
 
 const STATE_LABELS = {
   verified: "verified by a test restore",
@@ -58,13 +59,14 @@ export function RestoreView({ backups }) {
   return html`
     <${Headline} question="Can I restore, and to when?" resource=${backups}>
       ${data?.newest && html`<div class="next">
-        <${CopyableCommand} text=${commands[data.newest]} />
+        <${CopyableCommand} text=${data.archive?.restore_command || commands[data.newest]} />
         ${data.snapshots.some(({ encrypted }) => encrypted) &&
           html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
     <//>
     ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
       ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>
         html`<${CopyableCommand} text=${command} />`)}`}
+    ${data?.archive && html`<${ArchiveTimeline} archive=${data.archive} />`}
     ${data?.policies.filter(({ name, days }) => name || days.some((day) => day.state !== "none")).map((policy) =>
       html`<${PolicyRow} key=${policy.name} policy=${policy} commands=${commands} />`)}
     ${data?.hidden > 0 && html`<p>${data.hidden} more policies: <code>quiesce policies</code></p>`}

@@ -1,0 +1,86 @@
+// The time line of continuous backup: the recovery window, its snapshots and gaps, and the number of changes.
+
+import { html, useState } from "./vendor/preact.js";
+import { Time, formatDayAndTime, formatDuration, formatNumber } from "./common.js";
+
+const SCALES = ["Hour", "Day", "All"];
+const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
+// An arrow key moves the cursor by this part of the line.
+const KEY_STEP_SHARE = 0.01;
+
+/** The time that can be restored, and is nearest to a time. The end itself is known only by its position. */
+function findRestorable(ranges, unixMs) {
+  const candidates = ranges.map(({ start_ms, end_ms }) => Math.max(start_ms, Math.min(unixMs, end_ms - 1)));
+  return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
+}
+
+export function ArchiveTimeline({ archive }) {
+  const { window: ranges, gaps, histograms } = archive;
+  const [chosenScale, setChosenScale] = useState();
+  const [cursorMs, setCursorMs] = useState();
+  if (!ranges.length) return null;
+  const periods = [...ranges, ...gaps];
+  const firstMs = Math.min(...periods.map((period) => period.start_ms));
+  const endMs = Math.max(...periods.map((period) => period.end_ms));
+  // At first, the finest scale that shows everything.
+  const scale = chosenScale ?? histograms.findIndex(({ start_ms }, index) =>
+    start_ms <= firstMs || index === histograms.length - 1);
+  const { start_ms, step_ms, counts } = histograms[scale];
+  const startMs = Math.max(start_ms, firstMs);
+  const lengthMs = Math.max(endMs - startMs, 1);
+  const toPercent = (unixMs) => (100 * (Math.min(Math.max(unixMs, startMs), endMs) - startMs)) / lengthMs;
+  const toStyle = (fromMs, untilMs) =>
+    ({ left: `${toPercent(fromMs)}%`, width: `${toPercent(untilMs) - toPercent(fromMs)}%` });
+  const isVisible = (period) => period.end_ms >= startMs;
+  const bars = counts.map((count, index) => ({ count, fromMs: start_ms + index * step_ms }))
+    .filter(({ count, fromMs }) => count > 0 && fromMs + step_ms > startMs);
+  const highest = Math.max(...bars.map(({ count }) => count));
+  const selectedMs = findRestorable(ranges, cursorMs ?? endMs);
+  const selectedCount = counts[Math.floor((selectedMs - start_ms) / step_ms)] ?? 0;
+  const buildLink = (unixMs) =>
+    `#/data/${encodeURIComponent(`@at:${new Date(unixMs).toISOString()}@${archive.repository}`)}`;
+
+  function getPointerTime(event) {
+    const box = event.currentTarget.getBoundingClientRect();
+    return Math.round(startMs + (lengthMs * (event.clientX - box.left)) / box.width);
+  }
+  function openPointerTime(event) {
+    // A finger has not moved the cursor before. The key Enter gives a click without a place.
+    if (event.detail) event.currentTarget.href = buildLink(findRestorable(ranges, getPointerTime(event)));
+  }
+  function moveCursor(event) {
+    if (!KEY_STEPS[event.key]) return;
+    event.preventDefault();
+    const movedMs = (cursorMs ?? endMs) + KEY_STEPS[event.key] * KEY_STEP_SHARE * lengthMs;
+    setCursorMs(Math.round(Math.min(Math.max(movedMs, startMs), endMs)));
+  }
+
+  return html`<section class="timeline" aria-label="Time line">
+    <h2>Continuous backup<small>policy ${archive.policy}, lag ${formatDuration(archive.lag_ms)}</small></h2>
+    <fieldset><legend class="visually-hidden">Period</legend>
+      ${histograms.map((_, index) => html`<label><input type="radio" name="scale" checked=${index === scale}
+        onChange=${() => setChosenScale(index)} /> ${SCALES[index]}</label>`)}</fieldset>
+    <a class="line" href=${buildLink(selectedMs)} onClick=${openPointerTime} onKeyDown=${moveCursor}
+      onPointerMove=${(event) => setCursorMs(getPointerTime(event))}
+      aria-label=${`Open the data of ${formatDayAndTime(selectedMs, true)}. The arrow keys choose another time.`}>
+      ${ranges.filter(isVisible).map((range) =>
+        html`<span class="range" style=${toStyle(range.start_ms, range.end_ms)}></span>`)}
+      ${gaps.filter(isVisible).map((gap) =>
+        html`<span class="gap" style=${toStyle(gap.start_ms, gap.end_ms)} title=${`Gap: ${gap.reason}`}></span>`)}
+      ${bars.map(({ count, fromMs }) => html`<span class="bar"
+        style=${{ ...toStyle(fromMs, fromMs + step_ms), height: `${(75 * count) / highest}%` }}></span>`)}
+      ${archive.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
+        style=${{ left: `${toPercent(unixMs)}%` }} title=${`Snapshot of ${formatDayAndTime(unixMs, true)}`}></span>`)}
+      <span class="cursor" style=${{ left: `${toPercent(selectedMs)}%` }}></span>
+    </a>
+    <p class="ends"><${Time} unixMs=${startMs} withSeconds withoutAge />
+      <${Time} unixMs=${endMs} withSeconds withoutAge /></p>
+    <p class="facts">A click opens the data of <b><${Time} unixMs=${selectedMs} withSeconds withoutAge /></b>.
+      ${" "}Changes in this interval of ${formatDuration(step_ms)}: ${formatNumber(selectedCount)}.</p>
+    <ul class="legend" aria-label="Signs in the time line">
+      ${Object.entries({ range: "can be restored", bar: "changes", snapshot: "snapshot", gap: "gap" }).map(
+        ([name, text]) => html`<li><span class=${name}></span> ${text}</li>`)}</ul>
+    ${gaps.filter(isVisible).map((gap) => html`<p class="facts">Gap from <${Time} unixMs=${gap.start_ms} withSeconds
+      withoutAge /> to <${Time} unixMs=${gap.end_ms} withSeconds withoutAge />: ${gap.reason}.</p>`)}
+  </section>`;
+}
