@@ -49,7 +49,7 @@ async def read_overview(
         _policies=SimpleNamespace(list=list_nothing),
         _snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
     )
-    return await reader.read_overview(lineage, ZoneInfo("UTC"))
+    return await reader.read_overview(lineage, ZoneInfo("UTC"), list_nothing)
 
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:

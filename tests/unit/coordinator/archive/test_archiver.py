@@ -1,0 +1,362 @@
+"""The archiver on a real repository, with a change log in memory. tests/scenarios/test_archiver.py has real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import threading
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.archive import archiver
+from coordinator.archive.archiver import Archiver
+from coordinator.archive.model import ArchiverReport, ArchiverTask, WindowState
+from quiesce import errors
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.text import DAY_MS
+from quiesce.v1.change_pb2 import Change, ChangeLogStatus, ClusterChange, WatchResponse
+from quiesce_core.repository import archive_format, open_repository
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_outline import describe_archive
+from quiesce_core.repository.storage import DirectoryStore
+from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
+from tests.unit.coordinator.fakes import make_draft
+from tests.waiting import until
+
+CLUSTER_ID = "fake"
+START_MS = 20_000 * DAY_MS
+
+
+class FakeCluster:
+    """A change log, and the part of a client that watches it. Each entry takes a second."""
+
+    def __init__(self, directory: Path) -> None:
+        self.repository = open_repository(directory / "repository", create=True)
+        self.admin = self
+        self.index = 10
+        self.changes: list[Change] = []
+        self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
+        self.archived = ChangePosition(0, 0)
+        self.sent_changes = 0
+
+    @property
+    def time_ms(self) -> int:
+        return START_MS + 1000 * self.index
+
+    @property
+    def archive(self) -> Archive:
+        return Archive(self.repository, CLUSTER_ID)
+
+    def write(self, count: int = 1, body: bytes = b"{}") -> None:
+        for _ in range(count):
+            self.index += 1
+            position, columns = ChangePosition(self.index, 0).to_message(), ClusterChange(bodies=[body])
+            self.changes.append(Change(position=position, time_ms=self.time_ms, statement_id=1, clusters=[columns]))
+
+    def trim(self) -> None:
+        self.complete_after = ChangePosition(self.index, 0)
+
+    def turn_off_and_on(self) -> None:
+        self.index += 1
+        self.enabled_at = self.complete_after = ChangePosition(self.index, 0)
+
+    def back_up(self) -> None:
+        self.index += 1
+        draft = decode_manifest(make_draft(self.repository.location, build_snapshot_id(self.time_ms, 1), 1, 1))
+        self.repository.publish_manifest(replace(draft, log_position=ManifestPosition(1, self.index, self.time_ms, 1)))
+
+    def read_archived(self) -> list[Change]:
+        return list(self.archive.read_changes(describe_archive(self.archive).ranges[-1].after))
+
+    async def watch_all(self, after: WatchToken | None) -> AsyncGenerator[WatchResponse, None]:
+        position = after.position if after else ChangePosition(self.index)
+        assert position.log_index <= self.index
+        while True:
+            if position < self.complete_after:
+                raise errors.ChangesTrimmed(position=position, complete_after=self.complete_after)
+            changes = [change for change in self.changes if ChangePosition.from_message(change.position) > position][:1]
+            position = ChangePosition.from_message(changes[0].position) if changes else ChangePosition(self.index)
+            self.sent_changes += len(changes)
+            time_ms = changes[0].time_ms if changes else self.time_ms
+            yield WatchResponse(changes=changes, token=WatchToken(CLUSTER_ID, position).to_message(), time_ms=time_ms)
+            await asyncio.sleep(0 if changes else 0.005)
+
+
+class RunningArchiver:
+    """An archiver as a task, with its reports."""
+
+    def __init__(self, cluster: FakeCluster) -> None:
+        # As the command that turns the change log on.
+        cluster.index += 1
+        positions = {name: getattr(cluster, name).to_message() for name in ("enabled_at", "complete_after", "archived")}
+        change_log = ChangeLogStatus(enabled=True, **positions).SerializeToString()
+        task = ArchiverTask([], CLUSTER_ID, cluster.repository.location, cluster.repository.protection, change_log, 60)
+        self.cluster = cluster
+        self.reports = [ArchiverReport()]
+        self.archiver = Archiver(task, cast("Any", cluster), self.reports.append)
+        self.task = asyncio.create_task(self.archiver.run())
+
+    @property
+    def position(self) -> ChangePosition:
+        return progress.position if (progress := self.reports[-1].progress) else ChangePosition(0)
+
+    async def wait_for(self, condition: Callable[[], object]) -> None:
+        await until(lambda: self.task.done() or condition())
+        if self.task.done():
+            self.task.result()
+
+    async def catch_up(self) -> None:
+        await self.wait_for(lambda: self.position.log_index >= self.cluster.index)
+
+    async def read_window(self) -> WindowState:
+        read_s = asyncio.get_running_loop().time()
+        self.archiver.request_refresh()
+        await self.wait_for(lambda: self.reports[-1].window_read_s > read_s)
+        await self.catch_up()
+        progress = self.reports[-1].progress
+        assert progress is not None
+        assert progress.window is not None
+        return progress.window
+
+    async def wait_for_end(self) -> None:
+        await self.wait_for(lambda: False)
+
+
+@contextlib.asynccontextmanager
+async def archiving(cluster: FakeCluster) -> AsyncIterator[RunningArchiver]:
+    running = RunningArchiver(cluster)
+    try:
+        yield running
+    finally:
+        running.task.cancel()
+        await asyncio.gather(running.task, return_exceptions=True)
+
+
+async def archive_all(cluster: FakeCluster) -> WindowState:
+    async with archiving(cluster) as running:
+        await running.catch_up()
+        return await running.read_window()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    monkeypatch.setattr(archiver, "FLUSH_INTERVAL_S", 0.0)
+    # Only changes and snapshots give files.
+    monkeypatch.setattr(archiver, "IDLE_PAUSES_S", (1e6,))
+    return FakeCluster(tmp_path)
+
+
+@pytest.fixture
+def busy_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    """Each entry of the log gives a file."""
+    monkeypatch.setattr(archiver, "IDLE_PAUSES_S", (0.0,))
+    return cluster
+
+
+def intercept_uploads(monkeypatch: pytest.MonkeyPatch, intercept: Callable[[Callable[[], bool]], bool]) -> None:
+    upload = DirectoryStore.put_if_absent
+    monkeypatch.setattr(DirectoryStore, "put_if_absent", lambda *arguments: intercept(lambda: upload(*arguments)))
+
+
+async def test_each_archiver_continues_where_the_last_one_ended(busy_cluster: FakeCluster) -> None:
+    for count in (3, 0, 5):
+        busy_cluster.write(count)
+        await archive_all(busy_cluster)
+        assert busy_cluster.read_archived() == busy_cluster.changes
+    assert describe_archive(busy_cluster.archive).gaps == []
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_failed_upload_is_not_reported_and_loses_nothing(
+    busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool
+) -> None:
+    """tikv/tikv#19897: the reported position passed the stored data."""
+
+    def fail_upload(upload: Callable[[], bool]) -> bool:
+        if is_stored:
+            upload()
+        raise errors.RepositoryUnusable(repository="r", detail="no answer")
+
+    async with archiving(busy_cluster) as running:
+        await running.catch_up()
+        reported = running.position
+        with monkeypatch.context() as patch:
+            intercept_uploads(patch, fail_upload)
+            busy_cluster.write(2)
+            with pytest.raises(errors.RepositoryUnusable):
+                await running.wait_for_end()
+        assert running.position == reported
+    busy_cluster.write(2)
+    await archive_all(busy_cluster)
+    assert busy_cluster.read_archived() == busy_cluster.changes
+
+
+async def test_frozen_archiver_is_fenced(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """gardener/etcd-backup-restore#1043: the old and the new leader wrote overlapping files."""
+    is_frozen, may_continue = threading.Event(), threading.Event()
+
+    def freeze_first_upload(upload: Callable[[], bool]) -> bool:
+        if not is_frozen.is_set():
+            is_frozen.set()
+            may_continue.wait(60)
+        return upload()
+
+    async with archiving(busy_cluster) as old:
+        await old.catch_up()
+        intercept_uploads(monkeypatch, freeze_first_upload)
+        busy_cluster.write(2)
+        await until(is_frozen.is_set)
+        async with archiving(busy_cluster) as new:
+            await new.catch_up()
+            may_continue.set()
+            with pytest.raises(errors.ArchiveAdvanced):
+                await old.wait_for_end()
+            busy_cluster.write(2)
+            await new.catch_up()
+    assert busy_cluster.read_archived() == busy_cluster.changes
+
+
+async def test_trimmed_changes_give_a_gap_and_an_alarm(busy_cluster: FakeCluster) -> None:
+    """apple/foundationdb#11908: a worker did not notice that its log was trimmed."""
+    cluster = busy_cluster
+    assert (await archive_all(cluster)).needs_snapshot
+    cluster.back_up()
+    window = await archive_all(cluster)
+    assert not window.needs_snapshot
+    cluster.write(3)
+    cluster.trim()
+    async with archiving(cluster) as running:
+        after_gap = await running.read_window()
+        [restorable, gap] = after_gap.periods
+        assert restorable == window.periods[0]
+        assert (gap.start_ms, gap.end_ms) == (restorable.end_ms, cluster.time_ms)
+        assert "limit" in gap.gap
+        states = [(after_gap.needs_snapshot, after_gap.new_gap)]
+        for _ in range(2):
+            cluster.back_up()
+            window = await running.read_window()
+            states.append((window.needs_snapshot, window.new_gap))
+    assert states == [(True, gap), (False, gap), (False, None)]
+    assert [bool(period.gap) for period in window.periods] == [False, True, False]
+
+
+async def test_time_without_change_log_is_a_gap_without_alarm(busy_cluster: FakeCluster) -> None:
+    busy_cluster.back_up()
+    await archive_all(busy_cluster)
+    busy_cluster.turn_off_and_on()
+    busy_cluster.write(2)
+    window = await archive_all(busy_cluster)
+    assert (window.periods[-1].gap, window.needs_snapshot, window.new_gap) == ("continuous backup was off", True, None)
+    assert busy_cluster.read_archived() == busy_cluster.changes
+
+
+async def test_missing_file_needs_a_new_snapshot(busy_cluster: FakeCluster) -> None:
+    busy_cluster.back_up()
+    for _ in range(3):
+        busy_cluster.write()
+        await archive_all(busy_cluster)
+    archive = busy_cluster.archive
+    archive.repository.objects.delete(archive.format_name((archive.find_last_number() or 0) - 1))
+    window = await archive_all(busy_cluster)
+    assert window.needs_snapshot
+    assert window.new_gap is not None
+    assert "missing" in window.new_gap.gap
+
+
+@pytest.mark.parametrize("later_writes", [0, 5])
+async def test_cluster_that_was_set_back_does_not_continue_the_archive(
+    busy_cluster: FakeCluster, later_writes: int
+) -> None:
+    cluster = busy_cluster
+    cluster.write(2)
+    await archive_all(cluster)
+    cluster.archived, old_state = ChangePosition(cluster.index), (cluster.index, [*cluster.changes])
+    cluster.write(3)
+    await archive_all(cluster)
+    end = cluster.archive.read_end()
+    cluster.index, cluster.changes = old_state
+    cluster.write(later_writes, b'{"other":1}')
+    with pytest.raises(errors.ArchiveDiverged):
+        await archive_all(cluster)
+    assert cluster.archive.read_end() == end
+
+
+async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: FakeCluster) -> None:
+    async with archiving(busy_cluster) as running:
+        await running.read_window()
+        shutil.rmtree(directory := Path(busy_cluster.repository.location))
+        directory.mkdir()
+        busy_cluster.write()
+        with pytest.raises(errors.DamagedObject):
+            await running.wait_for_end()
+    assert await asyncio.to_thread(lambda: list(directory.iterdir())) == []
+
+
+async def test_idle_cluster_gives_a_file_only_for_a_snapshot(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """apple/foundationdb#4640: a jump of versions made masses of empty files."""
+    monkeypatch.setattr(archiver, "REPORT_INTERVAL_S", 0.01)
+    async with archiving(cluster) as running:
+        await running.catch_up()
+        number = cluster.archive.find_last_number() or 0
+        cluster.index += 10**7
+        await running.wait_for(lambda: getattr(running.reports[-1].progress, "complete_ms", 0) == cluster.time_ms)
+        assert cluster.archive.find_last_number() == number
+        cluster.back_up()
+        window = await running.read_window()
+    assert cluster.archive.find_last_number() == number + 1
+    assert [period.end_ms for period in window.periods] == [cluster.time_ms]
+
+
+async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "FILE_BYTES", 10_000)
+    monkeypatch.setattr(archiver, "REPORT_INTERVAL_S", 0.01)
+    may_upload = threading.Event()
+    async with archiving(cluster) as running:
+        await running.catch_up()
+        before = running.reports[-1].progress
+        intercept_uploads(monkeypatch, lambda upload: may_upload.wait(60) and upload())
+        cluster.write(100, bytes(1_000))
+        count = len(running.reports)
+        await running.wait_for(lambda: len(running.reports) > count + 10)
+        sent_changes, during = cluster.sent_changes, running.reports[-1].progress
+        may_upload.set()
+        await running.catch_up()
+    assert sent_changes <= 22
+    assert before is not None
+    assert during is not None
+    assert (during.position, during.complete_ms) == (before.position, before.complete_ms)
+    assert cluster.read_archived() == cluster.changes
+
+
+async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cluster: FakeCluster) -> None:
+    busy_cluster.back_up()
+    async with archiving(busy_cluster) as running:
+        await running.read_window()
+        for _ in range(3):
+            busy_cluster.write(20)
+            await running.catch_up()
+        followed = getattr(running.reports[-1].progress, "window", None)
+        window = await running.read_window()
+    assert followed == window
+    assert [sum(histogram.counts) for histogram in window.histograms] == [60, 60, 60]
+    assert window.histograms[0].counts[-2:] == [48, 12]
+
+
+async def test_full_group_gets_its_summary(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
+    monkeypatch.setattr(archiver, "_REFRESH_FILES", 4)
+    async with archiving(busy_cluster) as running:
+        await running.read_window()
+        for _ in range(4):
+            busy_cluster.write()
+            await running.catch_up()
+        await running.wait_for(lambda: list(busy_cluster.repository.objects.list_objects("summaries")))
