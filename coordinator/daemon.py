@@ -333,7 +333,7 @@ async def _serve_cluster(
             leadership=leadership,
             registry=registry,
             policies=policies,
-            list_repositories=snapshots.list_repositories,
+            list_repositories=lambda skipped: snapshots.list_repositories(skipped=skipped),
             read_spaces=spaces.read_free_space,
             load_missing_counts=missing.load_missing_counts,
             web_servers=config.web_servers,

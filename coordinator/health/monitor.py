@@ -26,7 +26,7 @@ from coordinator.health.state import (
     fetch_node_state,
 )
 from coordinator.health.web_servers import fetch_web_certificates
-from coordinator.schedule.policies import BackupPolicy
+from coordinator.schedule.policies import BackupPolicy, find_continuous_policy
 from coordinator.schedule.scheduler import PolicyStore
 from coordinator.state.leadership import Leadership
 from quiesce.client import AsyncClient
@@ -35,6 +35,7 @@ from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 
@@ -44,11 +45,22 @@ CONDITIONS_SERVICE = health_pb2.DESCRIPTOR.services_by_name["Conditions"].full_n
 REFRESH_INTERVAL_S = 5.0
 # Requests to a bucket cost money, and the schemas of all databases may be large.
 FULL_REFRESH_INTERVAL_S = 30.0
+# The change files of continuous backup show that their buckets work. So these buckets are opened less often.
+ARCHIVE_PROBE_INTERVAL_S = 1_800.0
 _READ_TIMEOUT_S = 6.0
 # After this time, a client gets the previous conditions.
 _ANSWER_TIMEOUT_S = 7.0
 # However many clients ask, the cluster is not read more often.
 _MIN_PAUSE_S = 0.2
+_DOUBTING_KINDS = frozenset(
+    (
+        ConditionKind.ARCHIVE_BEHIND,
+        ConditionKind.COPY_BEHIND,
+        ConditionKind.POLICY_PAUSED,
+        ConditionKind.REPOSITORY_UNUSABLE,
+        ConditionKind.KIT_OUTDATED,
+    )
+)
 _NOT_READ_YET = Condition(
     ConditionKind.STATE_UNKNOWN, "", Severity.ERROR, "The coordinator has just started.", "Try again."
 )
@@ -64,7 +76,7 @@ class HealthMonitor(ConditionsServicer):
         leadership: says whether a coordinator leads.
         registry: the coordinators.
         policies: the policies of the cluster.
-        list_repositories: asks the repositories for their states.
+        list_repositories: asks the repositories for their states, except those with the given names.
         read_spaces: returns the free space by the name of the repository.
         load_missing_counts: returns the number of missing snapshots by the name of the repository.
         web_servers: the addresses of the web servers whose certificates are watched.
@@ -87,7 +99,7 @@ class HealthMonitor(ConditionsServicer):
         leadership: Leadership,
         registry: CoordinatorRegistry,
         policies: PolicyStore,
-        list_repositories: Callable[[], Awaitable[Sequence[RepositoryStatus]]],
+        list_repositories: Callable[[Collection[str]], Awaitable[Sequence[RepositoryStatus]]],
         read_spaces: Callable[[], Awaitable[Mapping[str, RepositorySpace]]],
         load_missing_counts: Callable[[], Awaitable[Mapping[str, int]]],
         web_servers: Sequence[str],
@@ -101,6 +113,7 @@ class HealthMonitor(ConditionsServicer):
         self._addresses = addresses
         self._leadership = leadership
         self._registry = registry
+        self._list_repositories = list_repositories
         self._get_diverged_nodes = get_diverged_nodes
         # By the field of HealthState that they fill.
         self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
@@ -110,12 +123,12 @@ class HealthMonitor(ConditionsServicer):
             "spaces": read_spaces,
         }
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
-            "repositories": list_repositories,
+            "repositories": self._read_repositories,
             "databases": client.list_databases,
             "web_certificates": lambda: fetch_web_certificates(web_servers),
         }
         # On the monotonic clock.
-        self._next_full_refresh_s = -math.inf
+        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
         self._wake_event = asyncio.Event()
         # Set at the end of the next refresh that begins.
         self._next_refresh_ended = asyncio.Event()
@@ -143,7 +156,7 @@ class HealthMonitor(ConditionsServicer):
 
     async def refresh(self) -> None:
         """Read the whole state now, and wait for the result. Callers share a refresh."""
-        self._next_full_refresh_s = -math.inf
+        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
         self._wake_event.set()
         await self._next_refresh_ended.wait()
 
@@ -198,6 +211,17 @@ class HealthMonitor(ConditionsServicer):
             **facts,
         )
 
+    async def _read_repositories(self) -> list[RepositoryStatus]:
+        """Return the states of the repositories. A bucket that gets change files without a fault keeps its last one."""
+        skipped: Collection[str] = ()
+        if time.monotonic() >= self._next_bucket_probe_s:
+            self._next_bucket_probe_s = time.monotonic() + ARCHIVE_PROBE_INTERVAL_S
+        else:
+            skipped = find_working_buckets(self.state, self.conditions)
+        statuses = [*await self._list_repositories(skipped)]
+        statuses += (status for status in self.state.repositories if status.name in skipped)
+        return sorted(statuses, key=lambda status: status.name)
+
     def _find_leadership_error(self) -> QuiesceError | None:
         leadership = self._leadership
         if leadership.is_leader or (leadership.is_follower and leadership.error is None):
@@ -218,6 +242,15 @@ class HealthMonitor(ConditionsServicer):
         self.refreshed.set()
         for callback in self.on_refreshed:
             callback()
+
+
+def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) -> set[str]:
+    """Return the names of the buckets that get change files, unless a condition casts doubt on a repository."""
+    policy = find_continuous_policy(state.policies or ())
+    if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
+        return set()
+    names = {name or DEFAULT_REPOSITORY for name in policy.spec.repository_names}
+    return {status.name for status in state.repositories if status.name in names and status.address.startswith("s3://")}
 
 
 def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:

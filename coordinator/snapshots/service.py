@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 from coordinator.backup.lineage import LineageChecker
 from coordinator.monitoring.missing_snapshots import MissingSnapshotMonitor
@@ -337,15 +337,21 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         page_items, token = paginate(request, statuses, lambda status: status.name)
         return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
 
-    async def list_repositories(self, location: str | None = None) -> list[snapshot_pb2.RepositoryStatus]:
-        """Return the state of all repositories, or of those at one address. Raises QuiesceError."""
+    async def list_repositories(
+        self, location: str | None = None, *, skipped: Collection[str] = ()
+    ) -> list[snapshot_pb2.RepositoryStatus]:
+        """Return the state of all repositories, or of those at one address, except the `skipped` names.
+
+        Raises:
+            QuiesceError: the cluster does not answer.
+        """
         known_repositories = self._repositories.known_repositories
         await known_repositories.load()
         routes = await self._pruner.list_copy_routes()
         statuses = (
             self._repositories.get_status(name, address, [source for source, target in routes if target == address])
             for name, address in known_repositories.configured.items()
-            if location in (None, address)
+            if location in (None, address) and name not in skipped
         )
         return await asyncio.gather(*statuses)
 
