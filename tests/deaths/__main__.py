@@ -1,4 +1,4 @@
-"""`python -m tests.deaths`: send SIGKILL, SIGTERM or SIGSTOP at every named point of a backup or a recovery.
+"""`python -m tests.deaths`: send SIGKILL, SIGTERM or SIGSTOP at every named point of backup, recovery and archive.
 
 With `--storm 1000` this happens so often at random moments, while backups are made one after another.
 
@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.deaths.archive_crashes import list_archive_cases
 from tests.deaths.crash_case import (
     COORDINATOR,
     DEGRADED,
@@ -76,6 +77,7 @@ def all_cases() -> list[CrashCase]:
         ),
         *(CrashCase(point, victim) for point, victim in list_recovery_cases()),
         *(CrashCase(*case, signal.SIGTERM) for case in list_recovery_cases() if case[1] == COORDINATOR_DIES),
+        *(CrashCase(point, victim) for point, victim in list_archive_cases()),
     ]
 
 

@@ -12,6 +12,8 @@ from coordinator.state.leadership import TTL_MS
 from quiesce.errors import QuiesceError
 from quiesce.v1 import backup_pb2
 from quiesce.v1.recovery_pb2 import RecoveryState
+from tests.deaths.archive_crashes import VICTIMS as ARCHIVE_VICTIMS
+from tests.deaths.archive_crashes import ArchiveCrashes
 from tests.deaths.crash_points import BEFORE_CHOICE_POINTS
 from tests.deaths.harness import (
     JOB_ENDS_S,
@@ -87,6 +89,7 @@ class CrashInjector:
         field.cluster.coordinators[1].stop()
         self._keeping = MaintenanceCrashes(field, scratch / "drills")
         self._recoveries = RecoveryCrashes(field, self._file)
+        self._archive = ArchiveCrashes(field, self._file)
 
     def deal(self, case: CrashCase) -> CrashResult:
         """Have one die, and see what must hold.
@@ -101,6 +104,10 @@ class CrashInjector:
             with field.cluster.client() as client:
                 client.admin.transfer_leadership(0)
         field.signal, self._named_node = case.stop_signal, self._preferred if case.named else 0
+        if case.victim in ARCHIVE_VICTIMS:
+            self._archive.deal(case.point, case.victim)
+            return CrashResult(case, "archived", 1, 0.0)
+        self._archive.turn_off()
         if case.victim in RECOVERY_VICTIMS:
             recovery = self._recoveries.deal(case.point, case.victim)
             state = RecoveryState.Name(recovery.state).removeprefix("RECOVERY_STATE_").lower()

@@ -27,6 +27,8 @@ REACHED_S = 40.0
 PEOPLE = 2_000
 # Bytes read a second: a backup takes some seconds, and may be hit in its middle.
 RATE = 400_000
+# The limit of the change log. The writers need minutes to fill it.
+CHANGE_LOG_BYTES = 2 << 20
 
 
 class InvariantViolated(Exception):
@@ -40,6 +42,7 @@ class CrashHarness:
         self.cluster = Cluster(
             directory,
             coordinators=coordinators,
+            node_options={"change-log-limit": str(CHANGE_LOG_BYTES)},
             coordinator_options={
                 "lease": f"{LEASE_S:g}s",
                 "recover-timeout": "30s",

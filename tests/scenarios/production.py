@@ -108,6 +108,10 @@ class Production:
         """Run `quiesce` as the operator, and return its result."""
         return json.loads(self.run(*arguments, "--output", "json").splitlines()[-1])
 
+    def read_status(self) -> Any:
+        """Return the result of `quiesce status`, also if it shows errors."""
+        return json.loads(self.try_run("status", "--output", "json").output)
+
     def _format_logs(self) -> list[str]:
         return [f"--- {daemon.log.name}\n{daemon.tail(5)}" for daemon in self.daemons]
 

@@ -290,7 +290,7 @@ async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: FakeClus
     async with archiving(busy_cluster) as running:
         await running.read_window()
         shutil.rmtree(directory := Path(busy_cluster.repository.location))
-        directory.mkdir()
+        await asyncio.to_thread(directory.mkdir)
         busy_cluster.write()
         with pytest.raises(errors.DamagedObject):
             await running.wait_for_end()
