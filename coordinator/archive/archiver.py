@@ -17,7 +17,7 @@ import os
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
 import msgspec
@@ -68,16 +68,20 @@ class _Batch:
 
     until: ChangePosition
     time_ms: int
-    # Like `time_ms`, but never ahead of this machine's clock.
-    complete_ms: int = 0
     changes: list[Change] = field(default_factory=list)
     size_bytes: int = 0
+    received_ms: int = field(default_factory=clock_ms)
+
+    @property
+    def complete_ms(self) -> int:
+        """Up to when the batch has all changes. After wrong clocks, `time_ms` alone would hide any delay."""
+        return min(self.time_ms, self.received_ms)
 
     def add_response(self, response: WatchResponse) -> None:
         self.changes += response.changes
         self.size_bytes += response.ByteSize() if response.changes else 0
         self.until, self.time_ms = _get_position(response), max(self.time_ms, response.time_ms)
-        self.complete_ms = min(self.time_ms, clock_ms())
+        self.received_ms = clock_ms()
 
 
 class Archiver:
@@ -159,6 +163,7 @@ class Archiver:
             end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
             hit_failpoint("archive.gap.after")
         self._batch = _Batch(start, start_ms)
+        self._written = start, self._batch.complete_ms
         return end, self._watch(start)
 
     def _explain_gap(self, end: ChangePosition) -> str:
@@ -228,7 +233,7 @@ class Archiver:
         last_file_s, idle_files = -math.inf, 0
         while True:
             await self._wait_until_due(end, last_file_s, IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)])
-            batch, self._batch = self._batch, _Batch(self._batch.until, self._batch.time_ms, self._batch.complete_ms)
+            batch, self._batch = self._batch, replace(self._batch, changes=[], size_bytes=0)
             self._has_space.set()
             last_file_s, idle_files = time.monotonic(), 0 if batch.changes else idle_files + 1
             end = await self._write_batch(archive, end, batch)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import snapshot_pb2 as _snapshot_pb2
 import builtins as _builtins
 import sys
@@ -79,6 +80,7 @@ class HealthReport(_message.Message):
     LEADS_FIELD_NUMBER: _builtins.int
     LAST_SUCCESS_MS_FIELD_NUMBER: _builtins.int
     REPOSITORIES_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Empty: no node has answered yet."""
     cluster_name: _builtins.str
@@ -98,6 +100,10 @@ class HealthReport(_message.Message):
     def repositories(self) -> _containers.RepeatedCompositeFieldContainer[_snapshot_pb2.RepositoryStatus]:
         """Of each repository that can be used: `name` and `actual`."""
 
+    @_builtins.property
+    def archive(self) -> Global___ArchiveStatus:
+        """Not set: no policy has continuous backup."""
+
     def __init__(
         self,
         *,
@@ -109,14 +115,121 @@ class HealthReport(_message.Message):
         leads: _builtins.bool = ...,
         last_success_ms: _builtins.int = ...,
         repositories: _abc.Iterable[_snapshot_pb2.RepositoryStatus] | None = ...,
+        archive: Global___ArchiveStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "repositories", b"repositories"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "repositories", b"repositories"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HealthReport: _TypeAlias = HealthReport  # noqa: Y015
+
+@_typing.final
+class ArchiveStatus(_message.Message):
+    """Continuous backup, in the first repository of its policy. Times are Unix milliseconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POLICY_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    ARCHIVED_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    PERIODS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_MS_FIELD_NUMBER: _builtins.int
+    HISTOGRAMS_FIELD_NUMBER: _builtins.int
+    policy: _builtins.str
+    repository: _builtins.str
+    lag_ms: _builtins.int
+    """The time since the archive last had all changes. 0: it has them now."""
+    @_builtins.property
+    def archived(self) -> _change_pb2.ChangePosition:
+        """The repository has all changes up to this position, except those of gaps. Not set: it has no change file yet."""
+
+    @_builtins.property
+    def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchivePeriod]:
+        """The recovery window, and the gaps of the archive. The oldest first; the newest 40 at most."""
+
+    @_builtins.property
+    def snapshots_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The times of the snapshots of all databases. The oldest first; the newest 100 at most."""
+
+    @_builtins.property
+    def histograms(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangeHistogram]:
+        """The changes of the last hour, of the last day, and of the whole archive."""
+
+    def __init__(
+        self,
+        *,
+        policy: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        archived: _change_pb2.ChangePosition | None = ...,
+        lag_ms: _builtins.int = ...,
+        periods: _abc.Iterable[Global___ArchivePeriod] | None = ...,
+        snapshots_ms: _abc.Iterable[_builtins.int] | None = ...,
+        histograms: _abc.Iterable[Global___ChangeHistogram] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchiveStatus: _TypeAlias = ArchiveStatus  # noqa: Y015
+
+@_typing.final
+class ArchivePeriod(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_MS_FIELD_NUMBER: _builtins.int
+    END_MS_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    start_ms: _builtins.int
+    end_ms: _builtins.int
+    gap: _builtins.str
+    """Why the changes of this period are missing. Empty: each time of this period can be restored."""
+    def __init__(
+        self,
+        *,
+        start_ms: _builtins.int = ...,
+        end_ms: _builtins.int = ...,
+        gap: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "gap", b"gap", "start_ms", b"start_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivePeriod: _TypeAlias = ArchivePeriod  # noqa: Y015
+
+@_typing.final
+class ChangeHistogram(_message.Message):
+    """The numbers of changes in successive intervals."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_MS_FIELD_NUMBER: _builtins.int
+    STEP_MS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    start_ms: _builtins.int
+    step_ms: _builtins.int
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        start_ms: _builtins.int = ...,
+        step_ms: _builtins.int = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "start_ms", b"start_ms", "step_ms", b"step_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeHistogram: _TypeAlias = ChangeHistogram  # noqa: Y015
 
 @_typing.final
 class HealthCondition(_message.Message):

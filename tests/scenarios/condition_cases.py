@@ -27,12 +27,14 @@ from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
+from quiesce.text import clock_ms
 from quiesce.v1.peer_pb2 import RebuildProgress
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY
 from tests.authorities import change_authority_end
+from tests.scenarios.archiving import find_archiver, wait_for_site_archive
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.people import make_database
 from tests.scenarios.production import NAME, POLICY, Host, Production
@@ -43,6 +45,8 @@ VIEWS = ("status", "doctor", "page", "metrics", "webhook")
 # A third repository: an encrypted directory. If the test may mount, it has a small disk, and so has node 3.
 LOCAL = "local"
 _EXTRA_POLICY = "extra"
+# The limit of the change log on node 3, and so in the cluster.
+CHANGE_LOG_BYTES = 1 << 20
 
 
 class ConditionCase(NamedTuple):
@@ -53,7 +57,7 @@ class ConditionCase(NamedTuple):
     provoke: Callable[[Production], Case]
     # The views that can see the fault.
     views: Collection[str]
-    # It leaves the site with other members or another authority.
+    # It leaves the site with other members, another authority, or a log time that is ahead.
     runs_last: bool
 
 
@@ -260,7 +264,7 @@ def change_record_in_store(site: Production) -> Case:
 _FAST_CLOCK = """
 import os, time
 real_time_ns = time.time_ns
-time.time_ns = lambda: real_time_ns() + (20 * 10**9 if os.path.exists({flag!r}) else 0)
+time.time_ns = lambda: real_time_ns() + ({seconds} * 10**9 if os.path.exists({flag!r}) else 0)
 time.time = lambda: time.time_ns() / 1e9
 """
 
@@ -271,7 +275,7 @@ def advance_clock(site: Production) -> Case:
     flag = host.root / "clock-is-ahead"
     flag.touch()
     host.daemons["node"].stop()
-    add_startup_code(host, "node", _FAST_CLOCK.format(flag=str(flag)))
+    add_startup_code(host, "node", _FAST_CLOCK.format(flag=str(flag), seconds=20))
     site.start(host.daemons["node"])
     condition = yield
     assert condition.remedy.startswith("Synchronize the clocks")
@@ -285,7 +289,7 @@ def advance_clock_of_standby(site: Production) -> Case:
     flag.touch()
     host.daemons["coordinator"].stop()
     site.wait_for_coordinator()
-    add_startup_code(host, "coordinator", startup_file.read_text() + _FAST_CLOCK.format(flag=str(flag)))
+    add_startup_code(host, "coordinator", startup_file.read_text() + _FAST_CLOCK.format(flag=str(flag), seconds=20))
     site.start(host.daemons["coordinator"])
     condition = yield
     assert condition.remedy.startswith("Synchronize the clocks")
@@ -620,6 +624,64 @@ def unmount_copy_target(site: Production) -> Case:
     hidden.rename(repository)
     run_command(site, condition)
     yield
+    delete_policy(site)
+
+
+def create_continuous_policy(site: Production, *options: str) -> None:
+    create_extra_policy(site, "--continuous", "1d", "--drill-every", "7d", *options)
+    wait_for_site_archive(site)
+
+
+@provokes(ConditionKind.ARCHIVE_BEHIND, _EXTRA_POLICY)
+def unmount_archive(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", LOCAL)
+    repository = get_local_repository(site)
+    hidden = repository.rename(repository.with_name("hidden"))
+    site.run("databases", "create", "unarchived")
+    condition = yield
+    assert condition.remedy.startswith("Check the repository")
+    hidden.rename(repository)
+    yield
+    delete_policy(site)
+    site.run("databases", "drop", "unarchived", "--yes")
+
+
+@provokes(ConditionKind.ARCHIVE_GAP, _EXTRA_POLICY)
+def overflow_change_log(site: Production) -> Case:
+    create_continuous_policy(site)
+    site.run("policies", "pause", _EXTRA_POLICY)
+    with site.connect_application() as client:
+        until(lambda: not any(map(find_archiver, list_daemons(site, "coordinator"))), 30, "the archiver ends")
+        create_blob_database(client, "junk")
+        index = client.database("junk").changed_at
+        write_blobs(client, "junk", 2 * CHANGE_LOG_BYTES)
+        client.drop_database("junk")
+        address = f"{site.subnet}.1:7101"
+        until(lambda: client.admin.status(address).change_log.complete_after.index > index, 30, "a trim")
+    site.run("policies", "resume", _EXTRA_POLICY)
+    until(lambda: len(site.read_status()["archive"]["window"]) > 1, 60, "a snapshot follows the gap", every_s=1)
+    condition = yield
+    assert "limit" in condition.detail
+    run_command(site, condition)
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.CHANGE_TIME_AHEAD, runs_last=True)
+def advance_most_clocks_for_a_moment(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", "offsite")
+    hosts, flag = [get_host(site, 1), get_host(site, 2)], site.operator / "clocks-are-ahead"
+    flag.touch()
+    for host in hosts:
+        host.daemons["node"].stop()
+        add_startup_code(host, "node", _FAST_CLOCK.format(flag=str(flag), seconds=240))
+        site.start(host.daemons["node"])
+    with site.connect_application() as client:
+        address = f"{site.subnet}.3:7101"
+        until(lambda: client.admin.status(address).change_log.time_ms > clock_ms() + 200_000, 60, "a time ahead")
+    flag.unlink()
+    condition = yield
+    assert "turn continuous backup off" in condition.remedy
     delete_policy(site)
 
 

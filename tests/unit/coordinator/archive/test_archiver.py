@@ -29,7 +29,7 @@ from tests.unit.coordinator.fakes import make_draft
 from tests.waiting import until
 
 CLUSTER_ID = "fake"
-START_MS = 20_000 * DAY_MS
+START_MS = 10_000 * DAY_MS
 
 
 class FakeCluster:
@@ -348,7 +348,7 @@ async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cl
         window = await running.read_window()
     assert followed == window
     assert [sum(histogram.counts) for histogram in window.histograms] == [60, 60, 60]
-    assert window.histograms[0].counts[-2:] == [48, 12]
+    assert window.histograms[0].counts[-2:] == [47, 13]
 
 
 async def test_full_group_gets_its_summary(busy_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

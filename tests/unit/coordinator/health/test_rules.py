@@ -7,15 +7,20 @@ from typing import Any
 
 import pytest
 
+from coordinator.archive.model import ArchiveProgress, ArchiveState, Period, WindowState
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
+from coordinator.health.monitor import find_working_buckets
+from coordinator.health.report import build_archive_status
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import ClockOffset, HealthState
 from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, CopyState, DrillSpec, RunKind
 from quiesce.errors import Unavailable
+from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.server.expiry import CertificateExpiry
 
 HOUR_MS = 3_600_000
@@ -86,6 +91,45 @@ def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_beh
         CopyState("offsite", "earlier", last_success_ms=NOW_MS - copied_hours_ago * HOUR_MS)
     )
     assert (ConditionKind.COPY_BEHIND in find_problems(policies=[policy])) is is_behind
+
+
+def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str, Any]:
+    """Return the facts of a policy with continuous backup."""
+    state = WindowState([], [], [], **{"needs_snapshot": False, "new_gap": None} | window)
+    progress = ArchiveProgress(ChangePosition(5), NOW_MS - delay_ms, state)
+    return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": ArchiveState("c", "r", 1, progress, error)}
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        (make_archive(29_000), {}),
+        (make_archive(error="no answer"), {ConditionKind.ARCHIVE_BEHIND: Severity.WARNING}),
+        (make_archive(31_000), {ConditionKind.ARCHIVE_BEHIND: Severity.WARNING}),
+        (make_archive(121_000), {ConditionKind.ARCHIVE_BEHIND: Severity.ERROR}),
+        (make_archive(needs_snapshot=True), {ConditionKind.NO_SNAPSHOT: Severity.WARNING}),
+        (make_archive() | {"archive": None}, {ConditionKind.NO_SNAPSHOT: Severity.WARNING}),
+        (make_archive(needs_snapshot=True, new_gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.ERROR}),
+        (make_archive(new_gap=Period(1, 2, "full")), {ConditionKind.ARCHIVE_GAP: Severity.WARNING}),
+    ],
+)
+def test_archive_conditions_have_their_severities(facts: dict[str, Any], expected: dict[str, Severity]) -> None:
+    assert {kind: condition.severity for kind, condition in find_problems(**facts).items()} == expected
+
+
+@pytest.mark.parametrize(("last_change", "lag_ms"), [(5, 0), (6, 4_000), (None, 4_000)])
+def test_lag_is_zero_only_if_the_nodes_have_no_later_change(last_change: int | None, lag_ms: int) -> None:
+    node = NodeStatus(change_log={"enabled": True, "last": {"index": last_change}} if last_change else None)
+    status = build_archive_status(HealthState(now_ms=NOW_MS, nodes=[(Member(), node)], **make_archive(4_000)))
+    assert status is not None
+    assert status.lag_ms == lag_ms
+
+
+def test_bucket_is_probed_again_as_soon_as_its_archive_is_behind() -> None:
+    repositories = [RepositoryStatus(name=name, address="s3://bucket") for name in ("default", "other")]
+    for delay_ms, expected in ((0, {"default"}), (31_000, set())):
+        state = HealthState(now_ms=NOW_MS, repositories=repositories, **make_archive(delay_ms))
+        assert find_working_buckets(state, find_conditions(state)) == expected
 
 
 @pytest.mark.parametrize(
