@@ -307,7 +307,8 @@ class Archiver:
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     def _send_report(self) -> None:
-        progress = self._written and ArchiveProgress(*self._written, self._window and self._window.describe())
+        window = self._window.describe() if self._window else None
+        progress = ArchiveProgress(*self._written, window) if self._written else None
         self._report(ArchiverReport(progress, self._window_read_s, self._window_error))
 
 

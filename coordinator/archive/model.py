@@ -128,7 +128,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
         """Return the status. `last_change` is the newest change of the cluster, or None if that is not known."""
         is_complete = self.progress is not None and last_change is not None and last_change <= self.progress.position
         status = health_pb2.ArchiveStatus(
-            archived=self.progress and self.progress.position.to_message(),
+            archived=self.progress.position.to_message() if self.progress else None,
             lag_ms=0 if is_complete else self.compute_delay_ms(now_ms),
         )
         if (window := self.window) is not None:

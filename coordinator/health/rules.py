@@ -417,7 +417,7 @@ def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
 
 def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Condition]:
     name, archive = policy.spec.name, state.archive
-    window = archive and archive.window
+    window = archive.window if archive else None
     if window is not None and (gap := window.new_gap) is not None:
         remedy = "The times in the gap are lost. Find the cause. This warning ends with the next backup."
         if window.needs_snapshot:

@@ -70,7 +70,7 @@ def build_archive_metrics(status: ArchiveStatus | None) -> list[Metric]:
     if status is None:
         return []
     ranges = [period for period in status.periods if not period.gap]
-    gauges = [
+    gauges: list[tuple[str, str, list[float]]] = [
         ("archive_lag_seconds", "Time since the archive last had all changes.", [status.lag_ms / 1000]),
         ("archive_gaps", "Number of gaps in the archive.", [len(status.periods) - len(ranges)]),
         (

@@ -10,7 +10,7 @@ from coordinator.monitoring.metrics import build_archive_metrics
 from quiesce.client import Policies
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
-from quiesce.v1.health_pb2 import ArchiveStatus
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus
 from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import STABLE_LEADER, Cluster, free_ports
 from tests.scenarios.daemon import until
@@ -48,7 +48,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         # It has no value without clients. A unit test checks it.
         known["quiesce_backup_client_p99_seconds"] = {"policy", "call", "when"}
         # These need continuous backup. test_archiver.py checks them.
-        archive = ArchiveStatus(periods=[{}])
+        archive = ArchiveStatus(periods=[ArchivePeriod()])
         known |= {metric.name: {"policy"} for metric in build_archive_metrics(archive)}
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
