@@ -14,6 +14,7 @@ from pathlib import Path
 import click
 
 from benchmarks import (
+    archiver,
     backup_latency,
     large_import,
     load_cases,
@@ -62,6 +63,7 @@ ON_REQUEST = {"ten-million": Case("Backup and restore of 10,000,000 records", sn
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
     "aged-restore": recovery.run_reads,
+    "archiver": archiver.run,
     "backup-latency": backup_latency.run,
     "large-import": large_import.run,
     "recover": recovery.run_recoveries,
@@ -69,7 +71,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "repositories": repositories.run,
     "scale": scale.run,
 }
-DEFAULT = ["backup-latency", *CASES, "aged-restore", "recover"]
+DEFAULT = ["backup-latency", *CASES, "aged-restore", "archiver", "recover"]
 
 
 @click.command()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 _SIMULATION = "tests.simulation --first 1 --seeds 200 --failures 1"
+_ARCHIVER = "pytest tests/unit/coordinator/archive/test_archiver.py"
 _REBUILDS = "pytest tests/unit/nodes/state/test_rebuilds.py -k python_3_14"
 
 MUTANTS = (
@@ -1737,6 +1738,43 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         kill="pytest tests/unit/nodes/service/test_compactor.py -k keeps_the_ballast",
         where="nodes.service.watermark:Watermark.admit_append",
         changes={"self.may_use_reserve and not accepted": "self.may_use_reserve"},
+    ),
+    Mutant(
+        "archiver-skips-trimmed-changes",
+        breaks="changes that were lost before they were archived leave no gap",
+        kill=f"{_ARCHIVER} -k trimmed",
+        where="coordinator.archive.archiver:Archiver._resume",
+        changes={
+            "archive.append_gap(previous, start, start_ms, reason)": "archive.append(previous, [], start, start_ms)"
+        },
+    ),
+    Mutant(
+        "archiver-reports-before-the-upload",
+        breaks="the cluster trims changes that are in no repository",
+        kill=f"{_ARCHIVER} -k upload",
+        where="coordinator.archive.archiver:Archiver._write_batch",
+        changes={"self._is_writing = True": "self._written = batch.until, batch.complete_ms"},
+    ),
+    Mutant(
+        "archiver-mixes-two-histories",
+        breaks="a cluster that was set back continues the archive of its lost writes",
+        kill=f"{_ARCHIVER} -k set_back",
+        where="coordinator.archive.archiver:Archiver._check_same_history",
+        changes={"archived.digest() != committed.digest()": "False"},
+    ),
+    Mutant(
+        "archiver-writes-into-a-wiped-repository",
+        breaks="changes count as archived, although no restore can use their files",
+        kill=f"{_ARCHIVER} -k wiped",
+        where="coordinator.archive.archiver:Archiver._write_batch",
+        changes={"archive.repository.objects.get_size(name)": "pass"},
+    ),
+    Mutant(
+        "snapshot-before-a-gap-counts",
+        breaks="after a gap, no snapshot is taken, and new changes cannot be restored",
+        kill=f"{_ARCHIVER} -k trimmed",
+        where="coordinator.archive.window:WindowTracker.describe",
+        changes={"get_snapshot_position(base) >= unbroken_after": "True"},
     ),
     Mutant(
         "coordinators-ignore-each-other",
