@@ -543,7 +543,7 @@ def build_lost_repository_error(location: str, expected: Protection) -> Reposito
         f"`quiesce repository accept {shlex.quote(location)}`"
     )
     if expected.id and expected.lock_days:
-        detail += ". Its locked snapshots can still be read with `--as-of` and a time before the loss"
+        detail += ". Its locked snapshots can still be read with `--bucket-time` and a time before the loss"
     return RepositoryMissing(repository=location, detail=detail)
 
 

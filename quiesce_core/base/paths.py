@@ -25,7 +25,7 @@ _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
 _ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)/*", re.ASCII | re.IGNORECASE)
 # No comma, because it separates addresses in lists.
 _PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
-_BUCKET_OPTIONS = ("endpoint", "region", "as-of", "profile")
+_BUCKET_OPTIONS = ("endpoint", "region", "bucket-time", "profile")
 # The name of the repository that a coordinator uses if a request names none.
 DEFAULT_REPOSITORY = "default"
 _REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -84,16 +84,16 @@ def resolve_shared_path(address: str) -> str:
 class Bucket(NamedTuple):
     """The place of a repository in an S3 bucket. As text, it is its address.
 
-    Without an endpoint, it is in Amazon's S3; without a region, in the region that the environment names. With `as_of`,
-    such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names credentials in the
-    files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
+    Without an endpoint, it is in Amazon's S3; without a region, in the region that the environment names. With
+    `bucket_time`, such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names
+    credentials in the files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
     """
 
     name: str
     prefix: str
     endpoint: str = ""
     region: str = ""
-    as_of: str = ""
+    bucket_time: str = ""
     profile: str = ""
 
     def __str__(self) -> str:
@@ -169,8 +169,8 @@ def parse_named_repositories(key: str, value: object) -> dict[str, str]:
     return addresses
 
 
-def build_as_of_address(address: str, as_of: str) -> str:
-    """Return the address of a repository as it was at a time. `as_of` is a result of `normalize_utc_time`.
+def build_past_address(address: str, bucket_time: str) -> str:
+    """Return the address of a repository as it was at a time. `bucket_time` is a result of `normalize_utc_time`.
 
     Raises:
         UnsupportedAddress: it is in a directory, which has no past.
@@ -178,7 +178,7 @@ def build_as_of_address(address: str, as_of: str) -> str:
     location = parse_repository_address(address)
     if not isinstance(location, Bucket):
         raise UnsupportedAddress(address=address, detail="only a bucket can show a repository as it was")
-    return str(location._replace(as_of=as_of))
+    return str(location._replace(bucket_time=bucket_time))
 
 
 def normalize_utc_time(text: str) -> str:
@@ -217,9 +217,12 @@ def _parse_bucket_address(text: str) -> Bucket:
         options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
     except ValueError as error:
         raise build_address_error(error) from None
+    if "as-of" in options:
+        # The name up to version 0.2.0.
+        options.setdefault("bucket-time", options.pop("as-of"))
     if "@" in parts.netloc or options.keys() - {*_BUCKET_OPTIONS}:
         raise build_address_error(
-            "its only options are `endpoint`, `region`, `profile` and `as-of`; "
+            "its only options are `endpoint`, `region`, `profile` and `bucket-time`; "
             "credentials come from the environment, or from a profile in ~/.aws/credentials"
         )
     if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment:
@@ -235,11 +238,11 @@ def _parse_bucket_address(text: str) -> Bucket:
     if "profile" in options and _PROFILE_NAME.fullmatch(options["profile"]) is None:
         raise build_address_error("the name of a profile consists of letters, digits and . _ @ + : / -")
     try:
-        as_of = normalize_utc_time(options["as-of"]) if "as-of" in options else ""
+        bucket_time = normalize_utc_time(options["bucket-time"]) if "bucket-time" in options else ""
     except ValueError as error:
         raise build_address_error(error) from None
     return Bucket(
-        parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), as_of, options.get("profile", "")
+        parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), bucket_time, options.get("profile", "")
     )
 
 

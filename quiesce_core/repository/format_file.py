@@ -63,10 +63,10 @@ def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] 
     if isinstance(location, Path):
         return DirectoryStore(location, has_waiting_clients)
     # Most processes never use a bucket, and the libraries take time to load.
-    if location.as_of:
-        from quiesce_core.repository.versions import AsOfStore
+    if location.bucket_time:
+        from quiesce_core.repository.versions import PastBucketStore
 
-        return AsOfStore(location)
+        return PastBucketStore(location)
     from quiesce_core.repository.bucket import BucketStore
 
     return BucketStore(location)

@@ -67,7 +67,7 @@ class KitRepository(msgspec.Struct, frozen=True, kw_only=True):
         return Protection(self.id, self.encrypted, self.lock_days)
 
     def has_address(self, location: Path | Bucket) -> bool:
-        """Return whether an address names this repository, whatever the credentials, the region and `as-of`."""
+        """Return whether an address names this repository, whatever the credentials, the region and `bucket-time`."""
         return is_same_location(parse_repository_address(self.address), location)
 
     def __repr__(self) -> str:

@@ -23,7 +23,7 @@ def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[
         RepositoryUnusable: the repository has no locks, or they cannot be read.
     """
     locking = repository.locking
-    if locking is None or locking.bucket.as_of:
+    if locking is None or locking.bucket.bucket_time:
         detail = "it was created without --lock-days" if locking is None else "only the present locks can be read"
         raise RepositoryUnusable(repository=repository.location, detail=detail)
     promised_ms = manifest.ended_ms + locking.days * DAY_MS

@@ -67,13 +67,13 @@ def needs_encryption(location: Path | Bucket) -> bool:
         return False
     # The exemption names an address, because the storage can claim any id.
     exempted = filter(str.strip, os.environ.get(PLAIN_VARIABLE, "").split(","))
-    exempted_addresses = {strip_profile(_strip_as_of(parse_repository_address(address))) for address in exempted}
-    return strip_profile(_strip_as_of(location)) not in exempted_addresses
+    exempted_addresses = {strip_profile(_strip_bucket_time(parse_repository_address(address))) for address in exempted}
+    return strip_profile(_strip_bucket_time(location)) not in exempted_addresses
 
 
-def _strip_as_of(location: Path | Bucket) -> str:
-    """Return the address of a repository without `as-of`."""
-    return str(location._replace(as_of="") if isinstance(location, Bucket) else location)
+def _strip_bucket_time(location: Path | Bucket) -> str:
+    """Return the address of a repository without `bucket-time`."""
+    return str(location._replace(bucket_time="") if isinstance(location, Bucket) else location)
 
 
 def check_protection(
@@ -86,7 +86,7 @@ def check_protection(
         RepositoryChanged: the repository does not meet the expectation.
     """
     if not actual.encrypted and not allow_plain and needs_encryption(location):
-        raise RepositoryNotEncrypted(repository=location, address=shlex.quote(_strip_as_of(location)))
+        raise RepositoryNotEncrypted(repository=location, address=shlex.quote(_strip_bucket_time(location)))
     if not actual.satisfies(expected):
         raise RepositoryChanged(
             repository=location, expected=expected, actual=actual, address=shlex.quote(str(location))
@@ -109,7 +109,7 @@ def check_creatable(location: Path | Bucket, min_protection: Protection) -> None
 def build_missing_repository_error(location: Path | Bucket, min_protection: Protection) -> RepositoryMissing:
     """Return the error for an address without a repository. Its remedy has the protection that is known."""
     first_step = (
-        "and they were deleted from a bucket with versions, add `--as-of TIME` to read the bucket as it was before"
+        "and they were deleted from a bucket with versions, add `--bucket-time TIME` to read its earlier state"
         if isinstance(location, Bucket)
         else "mount its file system first"
     )
@@ -129,7 +129,7 @@ def format_repair_command(location: str) -> str:
 
 def format_init_command(location: Path | Bucket, min_protection: Protection) -> str:
     """Return the command that creates a repository with this encryption and, in a bucket, with these locks."""
-    arguments = ["quiesce", "repository", "init", _strip_as_of(location)]
+    arguments = ["quiesce", "repository", "init", _strip_bucket_time(location)]
     if min_protection.encrypted or needs_encryption(location):
         key_file = os.environ.get(KEY_FILE_VARIABLE) or "cluster.key"
         arguments += ["--key-file", key_file, "--recovery-key-file", "recovery.key"]

@@ -106,8 +106,8 @@ def describe_repository(name: str, address: str, keys: Sequence[str], now_ms: in
         RepositoryUnusable: as in `open_repository`.
     """
     location = parse_repository_address(address)
-    if isinstance(location, Bucket) and location.as_of:
-        raise RepositoryUnusable(repository=location, detail="a recovery kit needs an address without `as-of`")
+    if isinstance(location, Bucket) and location.bucket_time:
+        raise RepositoryUnusable(repository=location, detail="a recovery kit needs an address without `bucket-time`")
     repository = open_repository(address, key=KeyFile(tuple(keys), problem="" if keys else "no key was given"))
     objects = open_store(location)
     # In a directory, `repository.protection` omits the locks that the format file names.

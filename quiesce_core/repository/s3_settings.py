@@ -154,7 +154,7 @@ class SettingsCache:
 def get_settings_cache(bucket: Bucket) -> SettingsCache:
     """Return the cache that all repositories with this endpoint, region and profile share."""
     variables = frozenset(pair for pair in os.environ.items() if _SETTING_VARIABLE.fullmatch(pair[0]))
-    return _create_settings_cache(bucket._replace(name="", prefix="", as_of=""), variables)
+    return _create_settings_cache(bucket._replace(name="", prefix="", bucket_time=""), variables)
 
 
 @functools.lru_cache(maxsize=64)

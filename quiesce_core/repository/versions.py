@@ -73,7 +73,7 @@ class BucketVersions:
             raise
         return int(response["Retention"]["RetainUntilDate"].timestamp() * 1000)
 
-    def list_objects_as_of(self, folder: str, as_of: datetime) -> dict[str, ObjectInfo]:
+    def list_past_objects(self, folder: str, bucket_time: datetime) -> dict[str, ObjectInfo]:
         """Return the objects in a folder as they were at a time, by name. `version` is the id to read an object."""
         key_prefix = self._connection.key_prefix
         newest_versions: dict[str, tuple[datetime, ObjectInfo | None]] = {}
@@ -85,7 +85,7 @@ class BucketVersions:
                 if (
                     not is_in_folder
                     or not is_object_name(name)
-                    or modified > as_of
+                    or modified > bucket_time
                     or (name in newest_versions and modified <= newest_versions[name][0])
                 ):
                     continue
@@ -119,13 +119,13 @@ class BucketVersions:
                 continuation["VersionIdMarker"] = version
 
 
-class AsOfStore(BucketStore):
+class PastBucketStore(BucketStore):
     """The storage below a prefix of a bucket as it was at the time in the address. It cannot be changed."""
 
     def __init__(self, bucket: Bucket) -> None:
         super().__init__(bucket)
         self._versions = BucketVersions(bucket)
-        self._as_of = datetime.fromisoformat(bucket.as_of)
+        self._bucket_time = datetime.fromisoformat(bucket.bucket_time)
         self._list_folder_cached = functools.lru_cache(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
 
     def _get_object_info(self, name: str) -> ObjectInfo:
@@ -135,7 +135,7 @@ class AsOfStore(BucketStore):
             raise FileNotFoundError(name) from None
 
     def _list_folder_uncached(self, folder: str) -> dict[str, ObjectInfo]:
-        return self._versions.list_objects_as_of(folder, self._as_of)
+        return self._versions.list_past_objects(folder, self._bucket_time)
 
     def _list_folder(self, name: str) -> dict[str, ObjectInfo]:
         """Return the objects in the top folder of a name. Change files are too many, so only their group is listed."""

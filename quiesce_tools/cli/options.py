@@ -137,10 +137,12 @@ def _parse_utc_time(text: str) -> str:
     return normalize_utc_time(text)
 
 
-def add_as_of_option(function: Decorated) -> Decorated:
-    """Add `--as-of`, passed as `as_of: str | None`. `build_as_of_address` adds it to an address."""
-    help_text = "With --repository: use the bucket as it was at this time, also if snapshots were deleted since."
-    return click.option("--as-of", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)(function)
+def add_bucket_time_option(function: Decorated) -> Decorated:
+    """Add `--bucket-time`, passed as `bucket_time: str | None`. `build_past_address` adds it to an address."""
+    help_text = "With --repository: use the bucket as it was at this time, also if objects were deleted since."
+    return click.option("--bucket-time", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)(
+        function
+    )
 
 
 # The values of `--drain`.

@@ -1316,8 +1316,8 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         "the-past-shows-the-attack",
         breaks="immutable backups: after an attack, no snapshot can be restored as of an earlier time",
         kill="pytest tests/unit/quiesce_core/repository/test_locks.py -k attack",
-        where="quiesce_core.repository.versions:BucketVersions.list_objects_as_of",
-        changes={"modified > as_of": "False"},
+        where="quiesce_core.repository.versions:BucketVersions.list_past_objects",
+        changes={"modified > bucket_time": "False"},
     ),
     # Confirmations.
     Mutant(

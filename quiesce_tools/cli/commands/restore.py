@@ -26,7 +26,7 @@ from quiesce.text import format_amount, format_protection
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_core.base.paths import build_as_of_address
+from quiesce_core.base.paths import build_past_address
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.history import Lineage
 from quiesce_core.snapshot.manifest import LATEST
@@ -38,7 +38,7 @@ from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
     TIMEOUT_S,
-    add_as_of_option,
+    add_bucket_time_option,
     add_cluster_id_option,
     cluster_option,
     coordinator_option,
@@ -78,7 +78,7 @@ _LOGIN_CHECK_HINT = (
     callback=skip_address_resolution,
     help="New directory for the cluster. `quiesce up --data` starts it.",
 )
-@add_as_of_option
+@add_bucket_time_option
 @add_cluster_id_option
 @click.option(
     "--nodes",
@@ -139,7 +139,7 @@ def restore_snapshot(
     snapshot: str | None,
     targets: list[RecoveryTarget],
     repository: str | None,
-    as_of: str | None,
+    bucket_time: str | None,
     cluster_id: str,
     data: Path | None,
     count: int,
@@ -167,14 +167,16 @@ def restore_snapshot(
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
     from_file = repository is None and is_snapshot_file(snapshot_id)
-    if from_file and (as_of is not None or cluster_id):
-        raise click.UsageError("--as-of and --cluster-id do not apply to a snapshot file.")
+    if from_file and (bucket_time is not None or cluster_id):
+        raise click.UsageError("--bucket-time and --cluster-id do not apply to a snapshot file.")
     if data is not None and repository is None and not from_file:
         raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
-    if data is None and as_of is not None:
-        raise click.UsageError("--as-of needs --data. Otherwise put the time into the coordinator's configuration.")
-    if repository is not None and as_of is not None:
-        repository = build_as_of_address(repository, as_of)
+    if data is None and bucket_time is not None:
+        raise click.UsageError(
+            "--bucket-time needs --data. Otherwise put the time into the coordinator's configuration."
+        )
+    if repository is not None and bucket_time is not None:
+        repository = build_past_address(repository, bucket_time)
     if any("/" not in index for index in excluded_indexes):
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)

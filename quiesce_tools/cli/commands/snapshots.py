@@ -20,7 +20,7 @@ from quiesce.text import (
 )
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import OtherSnapshots, SnapshotSummary
-from quiesce_core.base.paths import build_as_of_address
+from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, VerifyProgress, open_repository, storage, verify_snapshot
 from quiesce_core.repository.garbage import GRACE_MS, CollectionResult, collect_garbage
 from quiesce_core.repository.removal import (
@@ -51,7 +51,7 @@ from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
     TIMEOUT_S,
     MutatingCommand,
-    add_as_of_option,
+    add_bucket_time_option,
     add_cluster_id_option,
     add_source_options,
     add_yes_option,
@@ -99,10 +99,10 @@ snapshots_group.add_command(save_snapshot_command)
 
 @snapshots_group.command(name="list")
 @click.option("--readable", is_flag=True, help="Only those whose records you may read. Needs no role for backups.")
-@add_as_of_option
+@add_bucket_time_option
 @add_source_options
 @pass_output
-def list_snapshots(output: Output, readable: bool, as_of: str | None, repository: str, coordinator: str) -> None:
+def list_snapshots(output: Output, readable: bool, bucket_time: str | None, repository: str, coordinator: str) -> None:
     """List the snapshots, the oldest first.
 
     $ quiesce snapshots list --repository /backups
@@ -111,9 +111,9 @@ def list_snapshots(output: Output, readable: bool, as_of: str | None, repository
     restore drill, if it has passed. `quiesce drills run` starts one.
     """
     damages: list[DamagedObject] = []
-    if as_of is not None:
-        _require_repository_address(repository, "--as-of")
-        repository = build_as_of_address(repository, as_of)
+    if bucket_time is not None:
+        _require_repository_address(repository, "--bucket-time")
+        repository = build_past_address(repository, bucket_time)
     if readable and not is_repository_address(repository):
         _list_readable_snapshots(output, repository, coordinator)
         return

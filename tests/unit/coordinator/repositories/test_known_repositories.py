@@ -118,7 +118,7 @@ async def test_locks_cannot_be_shortened_and_return_after_a_wipe(cluster: FakeCl
         with pytest.raises(RepositoryChanged, match="locked for 30 days"):
             await start(cluster, address).check_writable(address)
     repository.objects.delete(storage.FORMAT)
-    with pytest.raises(RepositoryMissing, match=r"--lock-days 30.* `--as-of`"):
+    with pytest.raises(RepositoryMissing, match=r"--lock-days 30.* `--bucket-time`"):
         await start(cluster, address).check_writable(address, create=False)
     await start(cluster, address).check_writable(address, create=True)
     assert open_repository(address).protection.lock_days == 30

@@ -51,7 +51,8 @@ def test_directory_address_is_normalized(address: str) -> None:
     [
         ("s3://bucket", "s3://bucket/"),
         ("s3://bucket/a/b", " S3://bucket//a/b/ "),
-        ("s3://bucket/a?as-of=2026-12-20T09:00:00Z", "s3://bucket/a?as-of=2026-12-20T10:00%2B01:00"),
+        ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?bucket-time=2026-12-20T10:00%2B01:00"),
+        ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?as-of=2026-12-20T09:00Z"),
         ("s3://b-1.x/a?endpoint=https://h:9&region=eu", "s3://b-1.x/a/?region=eu&endpoint=https%3A%2F%2Fh%3A9%2F"),
     ],
 )
@@ -70,7 +71,7 @@ def test_bucket_address_is_normalized(address: str, same: str) -> None:
         "s3:/bucket/x", "s3:bucket", "s3://", "s3:///x", "s3://B/x", "s3://bucket/../x", "s3://bucket/a b", "s3://bucket/x#y",
         "s3://bucket/x?endpoint=ftp://h", "s3://bucket/x?endpoint=https://h/path", "s3://bucket/x?y", "s3://bucket/\x1b",
         "s3://key:hunter2@bucket/x", "s3://bucket/x?secret=hunter2", "s3://bucket/x?endpoint=https://k:hunter2@h",
-        "gs://bucket/x", "", "s3://bucket/x?as-of=noon",
+        "gs://bucket/x", "", "s3://bucket/x?bucket-time=noon",
     ],
 )  # fmt: skip
 def test_other_addresses_of_repositories_are_refused_without_repeating_secrets(address: str) -> None:

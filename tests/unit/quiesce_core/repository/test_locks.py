@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from nodes.offline.restore import restore_node
 from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, UnsupportedAddress
 from quiesce.text import clock_ms
-from quiesce_core.base.paths import build_as_of_address, normalize_utc_time
+from quiesce_core.base.paths import build_past_address, normalize_utc_time
 from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.copying import copy_snapshot
@@ -88,7 +88,7 @@ def attack(s3: S3Server, address: str) -> None:
             client.put_object(Bucket=LOCKED_BUCKET, Key=key, Body=b"pay")
 
 
-def test_all_snapshots_restore_as_of_a_time_before_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
+def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
     store, repository = build_sample_store(pages=1), open_repository(address)
     back_up(store, repository, "s1")
     store.put(1, 9, 7, b"changed")
@@ -97,7 +97,7 @@ def test_all_snapshots_restore_as_of_a_time_before_an_attack(s3: S3Server, addre
     attack(s3, address)
     with pytest.raises(QuiesceError):
         verify_snapshot(open_repository(address), "s2")
-    past = open_repository(build_as_of_address(address, before))
+    past = open_repository(build_past_address(address, before))
     assert [one.snapshot_id for one in past.list_snapshots()] == ["s1", "s2"]
     for snapshot_id in ("s1", "s2"):
         restore_node(tmp_path / snapshot_id, past, snapshot_id, 1, "c2", {1: "127.0.0.1:1"})
@@ -108,7 +108,7 @@ def test_all_snapshots_restore_as_of_a_time_before_an_attack(s3: S3Server, addre
         take_snapshot(store, past, "s3")
 
 
-def test_deleted_objects_are_readable_as_of_and_can_be_stored_again(
+def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = S3Connection.call_api
@@ -128,7 +128,7 @@ def test_deleted_objects_are_readable_as_of_and_can_be_stored_again(
     gone = a_moment()
     back_up(store, repository, "s2")
     for at, expected in ((there, ["s1"]), (gone, []), (a_moment(), ["s2"])):
-        past = open_repository(build_as_of_address(address, at))
+        past = open_repository(build_past_address(address, at))
         assert [one.snapshot_id for one in past.list_snapshots()] == expected
         for snapshot_id in expected:
             verify_snapshot(past, snapshot_id)
@@ -220,7 +220,7 @@ def test_only_a_bucket_with_object_lock_can_have_locks(s3: S3Server, tmp_path: P
         with pytest.raises(RepositoryUnusable, match="--lock-days"):
             check_locks(plain, plain.read_manifest("s1"), lambda _done, _total: None)
     with pytest.raises(UnsupportedAddress, match="as it was"):
-        build_as_of_address(str(tmp_path), a_moment())
+        build_past_address(str(tmp_path), a_moment())
 
 
 def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
@@ -237,13 +237,13 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
     for stored in client.list_objects_v2(Bucket=LOCKED_BUCKET, Prefix=f"{prefix}/")["Contents"]:
         client.delete_object(Bucket=LOCKED_BUCKET, Key=stored["Key"])
     assert run(["snapshots", "list", "--repository", address]) != 0
-    assert "--as-of" in capsys.readouterr().err
+    assert "--bucket-time" in capsys.readouterr().err
     assert run(["init", "--from-kit", kit]) != 0
     assert "hidden until their locks end" in capsys.readouterr().err
     # The steps of docs/guide/disaster.md.
     init = ["init", "--from-kit", kit, "--repository", new_address]
     assert run(init) != 0
-    assert run(["repository", "copy", build_as_of_address(address, before), new_address]) == 0
+    assert run(["repository", "copy", build_past_address(address, before), new_address]) == 0
     assert run(init) == 0
     assert "quiesce restore s1" in capsys.readouterr().out
 
@@ -260,14 +260,14 @@ def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixtu
     attack(s3, address)
     assert run(["snapshots", "list", "--repository", address]) != 0
     capsys.readouterr()
-    assert run(["snapshots", "list", "--repository", address, "--as-of", before]) == 0
+    assert run(["snapshots", "list", "--repository", address, "--bucket-time", before]) == 0
     assert "s1" in capsys.readouterr().out
     data = str(tmp_path / "data")
-    assert run(["restore", "latest", "--repository", address, "--as-of", before, "--data", data]) == 0
+    assert run(["restore", "latest", "--repository", address, "--bucket-time", before, "--data", data]) == 0
     for wrong in (
         ["snapshots", "list"],
         ["restore", "latest", "--data", data],
         ["restore", "latest", "--member=1=h:1"],
     ):
-        assert run([*wrong, "--as-of", before]) == 2
-    assert run(["snapshots", "list", "--repository", address, "--as-of", "yesterday"]) == 2
+        assert run([*wrong, "--bucket-time", before]) == 2
+    assert run(["snapshots", "list", "--repository", address, "--bucket-time", "yesterday"]) == 2

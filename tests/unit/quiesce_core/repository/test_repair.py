@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.errors import DamagedObject, SnapshotObjectGone
 from quiesce.text import clock_ms
-from quiesce_core.base.paths import build_as_of_address
+from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, markers, open_repository, storage, verify_snapshot
 from quiesce_core.repository.check import check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot
@@ -128,7 +128,7 @@ def test_repaired_object_is_locked_and_may_come_from_older_version(s3: S3Server)
     before = a_moment()
     for name in list_object_names(repository):
         corrupt_object(repository, name)
-    past = open_repository(build_as_of_address(address, before))
+    past = open_repository(build_past_address(address, before))
     assert repair_repository(repository, past, 1, clock_ms()).remaining_damages == []
     verify_snapshot(repository, "s1")
     check_locks(repository, manifest, lambda _done, _total: None)
