@@ -85,6 +85,8 @@ class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):
     spans: list[ArchiveSpan]
     # The digest of its last file.
     last: str
+    # The length of its files together.
+    group_bytes: Count
 
 
 Header = TypeVar("Header", bound=ObjectHeader)
@@ -156,6 +158,11 @@ def parse_change_file_name(name: str) -> tuple[str, int] | None:
 def format_summary_name(cluster_id: str, group: int) -> str:
     """Return the name of the summary of a group."""
     return f"{storage.SUMMARIES}/{format_archive_folder(cluster_id)}/{group:09}.summary"
+
+
+def parse_summary_group(name: str) -> int | None:
+    """Return the group in the name of a summary, None for any other name."""
+    return parse_group_name(name.rpartition("/")[2].removesuffix(".summary")) if name.endswith(".summary") else None
 
 
 def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:

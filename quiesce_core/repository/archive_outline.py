@@ -254,6 +254,7 @@ def build_summary(archive: Archive, group: int) -> bytes:
         number=group,
         previous=headers[0].previous,
         last=headers[-1].digest,
+        group_bytes=sum(sizes.values()),
         spans=join_spans(header.span for header in headers),
         changes_by_minute=dict(counts),
     )[1]

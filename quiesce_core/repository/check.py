@@ -3,7 +3,8 @@
 A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
 last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
 `verify_snapshot` reads one snapshot completely. A check records which packs are damaged. New snapshots do
-not use them, and the next check reads them again.
+not use them, and the next check reads them again. Of each change file, a check reads the header. A group of change files
+takes its turn among the packs to be read completely.
 
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
 content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
@@ -20,7 +21,8 @@ from dataclasses import dataclass
 import msgspec
 
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
-from quiesce_core.repository import markers, storage
+from quiesce_core.repository import archive_format, archive_upkeep, markers, storage
+from quiesce_core.repository.archive import Archive, list_archived_clusters
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.recovery_point import read_checked_table
@@ -39,7 +41,7 @@ from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, SegmentRow
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
-    """How far a check has read: the digest of its last pack. `at_ms` is in Unix milliseconds."""
+    """How far a check has read: the digest of its last pack, or the name of a group. `at_ms` is in Unix milliseconds."""
 
     last: str
     at_ms: int
@@ -52,6 +54,8 @@ class ObjectDamage:
     name: str
     error: DamagedObject
     snapshots: list[str]
+    # The cluster, if the object belongs to its archive.
+    archive: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +71,8 @@ class CheckReport:
     raw_bytes: int
     read_bytes: int
     damages: list[ObjectDamage]
+    change_files: int
+    change_bytes: int
 
 
 def check_repository(
@@ -75,7 +81,7 @@ def check_repository(
     now_ms: int,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> CheckReport:
-    """Check all manifests and tables, the lengths of all packs, and the content of some packs.
+    """Check all manifests and tables, the lengths of all packs, the chains of change files, and some of the data.
 
     Args:
         repository: the repository.
@@ -117,30 +123,36 @@ def check_repository(
     for pack, archive_error in _find_archived_packs(repository, complete_sizes).items():
         damages.append(ObjectDamage(storage.format_pack_name(pack), archive_error, needed_by[pack]))
         del complete_sizes[pack]
-    read_bytes, total_bytes = 0, sum(complete_sizes.values())
-    cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
     known_damaged = markers.read_damaged_objects(repository.objects)
-    recheck_packs = dict.fromkeys(pack for pack in complete_sizes if storage.format_pack_name(pack) in known_damaged)
-    next_packs = dict.fromkeys(
-        pack
-        for pack in _select_next_packs(complete_sizes, cursors, read_fraction * total_bytes)
-        if pack not in recheck_packs
-    )
+    archives = [Archive(repository, cluster_id) for cluster_id in list_archived_clusters(repository)]
+    archive_checks = {archive: archive_upkeep.check_archive(archive, known_damaged) for archive in archives}
+    groups = {
+        archive_format.format_group_name(archive.cluster_id, group): (archive, group)
+        for archive, check in archive_checks.items()
+        for group in check.bytes_by_group
+    }
+    group_sizes = {name: archive_checks[archive].bytes_by_group[group] for name, (archive, group) in groups.items()}
     damaged_names = set()
-    selected_bytes = sum(complete_sizes[pack] for pack in (*recheck_packs, *next_packs))
-    for pack in (*recheck_packs, *next_packs):
-        name = storage.format_pack_name(pack)
+
+    def read_pack_or_group(key: str) -> None:
+        if key in groups:
+            archive_checks[groups[key][0]].damages.update(archive_upkeep.verify_group(*groups[key]))
+            return
+        name = storage.format_pack_name(key)
         try:
-            repository.get_verified(name, pack, complete_sizes[pack])
+            repository.get_verified(name, key, complete_sizes[key])
         except DamagedObject as error:
-            damages.append(ObjectDamage(name, error, needed_by[pack]))
+            damages.append(ObjectDamage(name, error, needed_by[key]))
             damaged_names.add(name)
-        read_bytes += complete_sizes[pack]
-        progress(read_bytes, selected_bytes)
-        # A copy that can only be read can be checked, too. Then each check begins at the same place.
-        with contextlib.suppress(RepositoryUnusable, RepositoryFull):
-            if pack in next_packs:
-                _save_cursor(cursors, CheckCursor(pack, now_ms))
+
+    recheck_packs = [pack for pack in complete_sizes if storage.format_pack_name(pack) in known_damaged]
+    read_bytes = _read_next_data(
+        repository, complete_sizes | group_sizes, recheck_packs, read_pack_or_group, read_fraction, now_ms, progress
+    )
+    for archive, check in archive_checks.items():
+        for name, damage in archive_upkeep.drop_pruned_damage(archive, check.damages).items():
+            damages.append(ObjectDamage(name, damage, [], archive.cluster_id))
+            damaged_names.add(name)
     with contextlib.suppress(RepositoryUnusable, RepositoryFull):
         markers.update_damaged_objects(repository.objects, damaged_names, known_damaged - damaged_names, now_ms)
     return CheckReport(
@@ -151,7 +163,34 @@ def check_repository(
         raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
         read_bytes=read_bytes,
         damages=damages,
+        change_files=sum(check.files for check in archive_checks.values()),
+        change_bytes=sum(group_sizes.values()),
     )
+
+
+def _read_next_data(
+    repository: Repository,
+    sizes: dict[str, int],
+    recheck_keys: list[str],
+    read: Callable[[str], None],
+    read_fraction: float,
+    now_ms: int,
+    progress: Callable[[int, int], None],
+) -> int:
+    """Read `recheck_keys`, and the packs and groups in `sizes` whose turn it is. Return the number of bytes."""
+    cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
+    selected_keys = _select_next_packs(sizes, cursors, read_fraction * sum(sizes.values()))
+    next_keys = dict.fromkeys(key for key in selected_keys if key not in recheck_keys)
+    read_bytes, selected_bytes = 0, sum(sizes[key] for key in (*recheck_keys, *next_keys))
+    for key in (*recheck_keys, *next_keys):
+        read(key)
+        read_bytes += sizes[key]
+        progress(read_bytes, selected_bytes)
+        # A copy that can only be read can be checked, too. Then each check begins at the same place.
+        with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+            if key in next_keys:
+                _save_cursor(cursors, CheckCursor(key, now_ms))
+    return read_bytes
 
 
 def _check_user_tables(repository: Repository, manifests: list[Manifest]) -> Iterator[ObjectDamage]:
@@ -219,7 +258,7 @@ def repair_repository(
 ) -> RepairReport:
     """Check a repository as `check_repository` does, and replace the damaged objects.
 
-    `source` is another repository that may have the same snapshots.
+    `source` is another repository that may have the same snapshots and change files.
 
     Raises:
         RepositoryFull, RepositoryUnusable: an object could not be written.
@@ -229,7 +268,10 @@ def repair_repository(
     damages_by_name = {
         damage.name: damage for damage in check_repository(repository, read_fraction, now_ms, progress).damages
     }
-    for name in damages_by_name:
+    for cluster_id in {damage.archive for damage in damages_by_name.values()} - {""}:
+        source_archive = Archive(source, cluster_id) if source else None
+        archive_upkeep.repair_archive(Archive(repository, cluster_id), source_archive, damages_by_name)
+    for name in (damage.name for damage in damages_by_name.values() if not damage.archive):
         data = _fetch_intact_object(source, name) if source else None
         if data is None and (pack := storage.parse_pack_name(name)):
             data = _rebuild_pack(repository, pack)

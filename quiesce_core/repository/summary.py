@@ -16,6 +16,8 @@ from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, snapshot_pb2
 from quiesce_core.repository import storage
+from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive_upkeep import measure_archive
 from quiesce_core.repository.protection import Protection
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
@@ -189,7 +191,7 @@ class RepositoryStatistics:
     """What a repository stores, and what its snapshots save by shared data and compression. Sizes are in bytes."""
 
     snapshots: int
-    # Packs, page tables and manifests.
+    # Packs, page tables, manifests and change files.
     objects: int
     stored_bytes: int
     # The records of all snapshots, as if each was restored.
@@ -199,14 +201,25 @@ class RepositoryStatistics:
     compressed_bytes: int
     # What no snapshot needs: whole packs, and parts of packs.
     unused_bytes: int
+    # These are included in `objects` and `stored_bytes`.
+    change_files: int
+    change_bytes: int
+
+
+def _measure_archives(repository: Repository) -> tuple[int, int]:
+    sizes = [measure_archive(Archive(repository, cluster_id)) for cluster_id in list_archived_clusters(repository)]
+    return sum(files for files, _ in sizes), sum(stored_bytes for _, stored_bytes in sizes)
 
 
 def measure_stored_bytes(repository: Repository) -> int:
-    """Return `stored_bytes` of `read_statistics`. This only lists objects, and reads none."""
+    """Return `stored_bytes` of `read_statistics`. This lists objects, and reads only the headers of summaries."""
     other_objects = (
         info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
     )
-    return sum(info.size for info in (*repository.list_packs().values(), *other_objects))
+    return (
+        sum(info.size for info in (*repository.list_packs().values(), *other_objects))
+        + _measure_archives(repository)[1]
+    )
 
 
 def read_statistics(
@@ -237,12 +250,15 @@ def read_statistics(
         pack: compute_pack_size([stored for _, stored in pack_segments.values()])
         for pack, pack_segments in used_segments.items()
     }
+    change_files, change_bytes = _measure_archives(repository)
     return RepositoryStatistics(
         snapshots=len(manifests),
-        objects=len(packs) + len(other_objects),
-        stored_bytes=sum(info.size for info in (*packs.values(), *other_objects)),
+        objects=len(packs) + len(other_objects) + change_files,
+        stored_bytes=sum(info.size for info in (*packs.values(), *other_objects)) + change_bytes,
         raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
         unique_bytes=sum(raw for raw, _ in lengths),
         compressed_bytes=sum(stored for _, stored in lengths),
         unused_bytes=sum(max(info.size - needed_bytes.get(pack, 0), 0) for pack, info in packs.items()),
+        change_files=change_files,
+        change_bytes=change_bytes,
     )

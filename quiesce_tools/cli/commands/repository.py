@@ -24,6 +24,8 @@ from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import keys as repository_keys
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive import Archive, list_archived_clusters
+from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.check import ObjectDamage, check_repository, repair_repository
 from quiesce_core.repository.copying import copy_snapshot, open_copy_target
 from quiesce_core.repository.encrypted import EncryptedStore
@@ -55,7 +57,8 @@ from quiesce_tools.json_forms import protection_to_json
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
     "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
-    "other damaged snapshots: see `quiesce snapshots delete --help`."
+    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery window, "
+    "which ends with the next snapshot."
 )
 
 
@@ -154,12 +157,15 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
         "bytes_unused": report.unused_bytes,
         "bytes_raw": report.raw_bytes,
         "bytes_read": report.read_bytes,
+        "change_files": report.change_files,
+        "bytes_changes": report.change_bytes,
         "damages": [{"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.damages],
         **protection_to_json(opened_repository.protection.to_message()),
     }
     lines = {
         "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
         "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.packs, 'packs')}",
+        **_describe_change_files(report.change_files, report.change_bytes),
         "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes it after a grace period",
         "Read": format_size(report.read_bytes),
         "Damaged": _format_object_count(len(report.damages)),
@@ -197,6 +203,8 @@ def show_repository_stats(output: Output, repository: str) -> None:
         "bytes_unique": statistics.unique_bytes,
         "bytes_compressed": statistics.compressed_bytes,
         "bytes_unused": statistics.unused_bytes,
+        "change_files": statistics.change_files,
+        "bytes_changes": statistics.change_bytes,
         **protection_to_json(opened_repository.protection.to_message()),
     }
     lines = {
@@ -205,11 +213,16 @@ def show_repository_stats(output: Output, repository: str) -> None:
         f"{format_size(statistics.unique_bytes)} left",
         "Compression": f"{_format_savings(statistics.compressed_bytes, statistics.unique_bytes)}, "
         f"{format_size(statistics.compressed_bytes)} left",
+        **_describe_change_files(statistics.change_files, statistics.change_bytes),
         "Stored": f"{format_size(statistics.stored_bytes)} in {format_amount(statistics.objects, 'objects')}",
         "Unused": format_size(statistics.unused_bytes),
         "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
     }
     output.print_result(json_form, format_properties(lines))
+
+
+def _describe_change_files(count: int, stored_bytes: int) -> dict[str, str]:
+    return {"Archive": f"{format_size(stored_bytes)} in {format_amount(count, 'change files')}"} if count else {}
 
 
 def _format_savings(bytes_after: int, bytes_before: int) -> str:
@@ -223,9 +236,8 @@ def _format_object_count(count: int) -> str:
 def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
     """Show the damaged objects. Raises the first error if there are any."""
     for damage in damages:
-        output.print_message(
-            f"Needed by {', '.join(damage.snapshots) or 'unknown snapshots'}: {damage.error.message()}"
-        )
+        needed_by = f"the archive of cluster {damage.archive}" if damage.archive else ", ".join(damage.snapshots)
+        output.print_message(f"Needed by {needed_by or 'unknown snapshots'}: {damage.error.message()}")
     if damages:
         output.print_message(next_step)
         raise damages[0].error
@@ -277,7 +289,7 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
 @repository_group.command("copy")
 @_repository_argument
 @click.argument("target", type=REPOSITORY)
-@click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Copy only this snapshot, or `latest`.")
+@click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Only this snapshot or `latest`, no changes.")
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
 @click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
 @add_cluster_id_option
@@ -291,7 +303,7 @@ def copy_repository_snapshots(
     rate_limit: int,
     allow_unlocked: bool,
 ) -> None:
-    """Copy snapshots to another repository.
+    """Copy snapshots and change files to another repository.
 
     $ quiesce repository copy /mnt/backups s3://backups/shop
 
@@ -314,11 +326,18 @@ def copy_repository_snapshots(
     text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
     if already_present := len(manifests) - len(copied):
         text += f" Already there: {format_amount(already_present, 'snapshots')}."
+    cluster_ids, change_files = {manifest.cluster_id for manifest in manifests}, 0
+    for archived_id in [] if snapshot_id else list_archived_clusters(source):
+        if archived_id in cluster_ids or not cluster_id:
+            with output.show_progress("Copy changes", unit="files") as bar:
+                archives = Archive(source, archived_id), Archive(destination, archived_id)
+                change_files += copy_archive(*archives, bar.update, throttle).files
+    if change_files:
+        text += f"\n{format_amount(change_files, 'change files')} copied."
     protection = destination.protection
     text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
-    output.print_result(
-        {"copied": copied, "snapshots": len(manifests), **protection_to_json(protection.to_message())}, text
-    )
+    json_form = {"copied": copied, "snapshots": len(manifests), "change_files": change_files}
+    output.print_result({**json_form, **protection_to_json(protection.to_message())}, text)
 
 
 @repository_group.command("accept", cls=MutatingCommand)

@@ -1,0 +1,294 @@
+"""Checks, repairs, copies and prunes the archive of a cluster. Each step can be repeated after a crash."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import NamedTuple
+
+from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.records.changes import ChangePosition
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import archive_format, markers, storage
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, SummaryHeader
+from quiesce_core.repository.archive_outline import (
+    build_summary,
+    get_snapshot_position,
+    read_file_headers,
+    read_summary_headers,
+    summarize_full_groups,
+)
+from quiesce_core.repository.removal import has_snapshot, list_active_pins
+from quiesce_core.repository.request_pool import run_ahead
+
+
+@dataclass(slots=True)
+class ArchiveCheck:
+    """The files of an archive, and their damage. Of a row of missing files, only the first one is named."""
+
+    files: int = 0
+    bytes_by_group: dict[int, int] = field(default_factory=dict)
+    # By the name of the object.
+    damages: dict[str, DamagedObject] = field(default_factory=dict)
+
+
+def check_archive(archive: Archive, known_damaged: Collection[str]) -> ArchiveCheck:
+    """Check the header and the length of each file, and their chain. `known_damaged` objects are read completely."""
+    check, first_group = ArchiveCheck(), archive.read_first_group()
+    summary_infos = archive.repository.objects.list_objects(f"{storage.SUMMARIES}/{archive.folder}")
+    summarized = {archive_format.parse_summary_group(info.name) for info in summary_infos}
+    # If the last groups are lost, only their summaries show that they have existed.
+    groups = sorted({*archive.list_groups(first_group), *(g for g in summarized if g is not None and g >= first_group)})
+    next_number, previous = archive_format.list_group_numbers(first_group).start, None
+
+    def report_missing(end: int) -> None:
+        if next_number < end:
+            name, others = archive.format_name(next_number), end - next_number - 1
+            detail = "it is missing" + (f", and so are the next {others:,} files" if others else "")
+            check.damages[name] = archive.repository.build_damage_error(name, detail)
+
+    for group in groups:
+        # A listing may lack a file that was written during it, and yet have the next one. The second listing has both.
+        last_number = max(archive.list_files(group), default=-1)
+        sizes = {number: size for number, size in archive.list_files(group).items() if number <= last_number}
+        check.files += len(sizes)
+        check.bytes_by_group[group] = sum(sizes.values())
+        for number, header in zip(sizes, read_file_headers(archive, sizes), strict=True):
+            report_missing(number)
+            name = archive.format_name(number)
+            try:
+                if isinstance(header, DamagedObject):
+                    raise header
+                # Without `previous`, the archiver has continued after a damaged file. That is a gap.
+                if previous is not None and previous.number == number - 1 and header.previous:
+                    archive.check_chain(previous, header)
+                if name in known_damaged:
+                    archive.read_file(number)
+            except DamagedObject as damage:
+                check.damages[name] = damage
+            next_number, previous = number + 1, header if isinstance(header, ChangeFileHeader) else None
+        if (name := archive_format.format_summary_name(archive.cluster_id, group)) in known_damaged:
+            check.damages.update(_verify_summary(archive, name, group))
+        if group in summarized and next_number < (end := archive_format.list_group_numbers(group).stop):
+            if len(archive.list_files(group)) == len(sizes):
+                report_missing(end)
+            next_number = end
+    return check
+
+
+def verify_group(archive: Archive, group: int) -> dict[str, DamagedObject]:
+    """Read every byte of the files of a group and of its summary. Return the damage by the name of the object."""
+    damages = {
+        archive.format_name(number): file
+        for number, file in _read_files_or_damage(archive, archive.list_files(group))
+        if isinstance(file, DamagedObject)
+    }
+    return damages | _verify_summary(archive, archive_format.format_summary_name(archive.cluster_id, group), group)
+
+
+def _verify_summary(archive: Archive, name: str, group: int) -> dict[str, DamagedObject]:
+    try:
+        archive.repository.objects.get_size(name)
+        archive.read_object(name, group, SummaryHeader)
+    except FileNotFoundError:
+        pass  # it is not written yet, and nothing depends on it
+    except DamagedObject as damage:
+        return {name: damage}
+    return {}
+
+
+def drop_pruned_damage(archive: Archive, damages: dict[str, DamagedObject]) -> dict[str, DamagedObject]:
+    """Return the damage without the objects that retention has deleted during a check."""
+    first_group = archive.read_first_group()
+    return {name: damage for name, damage in damages.items() if _parse_group(name) >= first_group}
+
+
+def _parse_group(name: str) -> int:
+    file = archive_format.parse_change_file_name(name)
+    return archive_format.get_group(file[1]) if file else archive_format.parse_summary_group(name) or 0
+
+
+def _read_files_or_damage(archive: Archive, sizes: dict[int, int]) -> Iterator[tuple[int, ChangeFile | DamagedObject]]:
+    def read_file(number: int) -> tuple[int, ChangeFile | DamagedObject]:
+        try:
+            return number, archive.read_file(number)
+        except DamagedObject as damage:
+            return number, damage
+
+    return run_ahead(read_file, sizes.items(), archive.repository.location)
+
+
+def repair_archive(archive: Archive, source: Archive | None, damaged_names: Collection[str]) -> None:
+    """Replace damaged and missing files by those of another repository, if it has them. Build summaries again."""
+    files = filter(None, map(archive_format.parse_change_file_name, damaged_names))
+    for first in sorted(number for cluster_id, number in files if cluster_id == archive.cluster_id):
+        if source is not None:
+            _replace_files(archive, source, first)
+    for name in damaged_names:
+        group = archive_format.parse_summary_group(name)
+        if group is not None and name == archive_format.format_summary_name(archive.cluster_id, group):
+            with contextlib.suppress(DamagedObject):
+                archive.repository.objects.replace(name, build_summary(archive, group))
+
+
+def _replace_files(archive: Archive, source: Archive, first: int) -> None:
+    """Replace a file, and the missing files directly after it."""
+    for group in source.list_groups(archive_format.get_group(first)):
+        present = archive.list_files(group)
+        sizes = {number: size for number, size in source.list_files(group).items() if number >= first}
+        selected = dict(takewhile(lambda entry: entry[0] == first or entry[0] not in present, sizes.items()))  # noqa: B023
+        for number, file in _read_files_or_damage(source, selected):
+            if isinstance(file, ChangeFile):
+                archive.repository.objects.replace(archive.format_name(number), file.data)
+                archive.lock_file(number)
+        if len(selected) < len(sizes):
+            return
+
+
+def measure_archive(archive: Archive) -> tuple[int, int]:
+    """Return the number of change files, and their bytes. Only the groups without a summary are listed."""
+    groups = archive.list_groups()
+    summaries, files, stored_bytes = read_summary_headers(archive, groups), 0, 0
+    for group in groups:
+        sizes = {} if group in summaries else archive.list_files(group)
+        files += archive_format.GROUP_FILES if group in summaries else len(sizes)
+        stored_bytes += summaries[group].group_bytes if group in summaries else sum(sizes.values())
+    return files, stored_bytes
+
+
+class ArchiveCopy(NamedTuple):
+    """The number of copied files, and the position that the target has reached; None: it has no files."""
+
+    files: int
+    position: ChangePosition | None
+
+
+def copy_archive(
+    source: Archive,
+    target: Archive,
+    progress: Callable[[int, int], None] = lambda _done, _total: None,
+    throttle: Throttle | None = None,
+) -> ArchiveCopy:
+    """Copy the files after the last one of the target, in order and under the same numbers.
+
+    `progress` gets the number of files done, and their total.
+
+    Raises:
+        DamagedObject: a file of the source is missing or damaged. The others are copied, so the target has a gap.
+        RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
+    """
+    first_group, end = source.read_first_group(), target.read_end()
+    start = archive_format.list_group_numbers(first_group).start
+    if end is not None:
+        start = end.number + 1
+    elif (target_group := target.read_first_group()) < first_group:
+        _write_start(target, first_group, 0)
+    else:
+        start = archive_format.list_group_numbers(target_group).start
+    groups = source.list_groups(max(first_group, archive_format.get_group(start)))
+    next_number, copied, damage = max(start, archive_format.list_group_numbers(first_group).start), 0, None
+    last_number, digest, position = (end.number, end.digest, end.position) if end else (start - 1, "", None)
+    for group in groups:
+        sizes = {number: size for number, size in source.list_files(group).items() if number >= start}
+        # A listing may lack a file that was written during it.
+        numbers = range(max(start, archive_format.list_group_numbers(group).start), max(sizes, default=0) + 1)
+        for number, file in _read_files_or_damage(source, {number: sizes.get(number, 0) for number in numbers}):
+            if number > next_number:
+                missing = source.repository.build_damage_error(source.format_name(next_number), "it is missing")
+                damage = damage or missing
+            next_number = number + 1
+            if isinstance(file, DamagedObject):
+                damage = damage or file
+                continue
+            if not copied:
+                _prepare_target(target, last_number if end else None)
+            if number == last_number + 1 and digest and file.header.previous not in ("", digest):
+                detail = (
+                    f"its change file {last_number} is not that of {source.repository.location}. Copy to another one"
+                )
+                raise RepositoryUnusable(repository=target.repository.location, detail=detail)
+            if throttle is not None:
+                throttle.consume(len(file.data))
+            if not target.put_file(file):
+                # Another process copies, too. If its file differs, the next copy or check reports that.
+                target.lock_file(number)
+            last_number, digest, position, copied = number, file.header.digest, file.header.span.until, copied + 1
+            remaining_groups = groups[-1] - group
+            progress(copied, copied + numbers[-1] - number + remaining_groups * archive_format.GROUP_FILES)
+    if archive_format.get_group(last_number) > archive_format.get_group(max(start - 1, 0)):
+        summarize_full_groups(target)
+    if damage is not None:
+        raise damage
+    return ArchiveCopy(copied, position)
+
+
+def _prepare_target(target: Archive, last_number: int | None) -> None:
+    target.repository.reload_rotated_keys()
+    if last_number is not None:
+        # An earlier copy may have died before it locked its last file.
+        target.lock_file(last_number)
+
+
+def find_first_needed_group(archive: Archive, position: ChangePosition, time_ms: int) -> int:
+    """Return the first group that may have changes after a position, or after a time. The last group is always needed."""
+    needed_group = archive.read_first_group()
+    for group in archive.list_groups(needed_group):
+        number = archive_format.list_group_numbers(group).start
+        # If this file cannot be read, a later group decides.
+        with contextlib.suppress(DamagedObject):
+            span = archive.read_header(archive.format_name(number), number, ChangeFileHeader).span
+            if span.after > position or span.after_ms > time_ms:
+                break
+            needed_group = group
+    return needed_group
+
+
+def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
+    """Delete the groups before `first_group`, the oldest first. Return the number of deleted files.
+
+    The groups after a snapshot that is being read stay. This writes the new beginning and then reads the pins. A reader
+    writes its pin and then reads the beginning. So a reader fails before it has done any work, or is not disturbed.
+    """
+    first_group = min(first_group, _find_first_pinned_group(archive, now_ms, first_group))
+    groups = [group for group in archive.list_groups() if group < first_group]
+    if not groups:
+        return 0
+    objects = archive.repository.objects
+    starts = markers.open_archive_starts(objects, archive.folder)
+    start_name = _write_start(archive, first_group, now_ms)
+    hit_failpoint("archive.prune.announced")
+    if _find_first_pinned_group(archive, now_ms, first_group) < first_group:
+        starts.remove(start_name)
+        return 0
+    deleted = 0
+    for group in groups:
+        # A summary without its files would look like a loss.
+        objects.delete(archive_format.format_summary_name(archive.cluster_id, group))
+        names = [(archive.format_name(number), 0) for number in archive.list_files(group)]
+        with closing(run_ahead(objects.delete, names, archive.repository.location)) as deletions:
+            deleted += sum(1 for _ in deletions)
+    for name, group_text in starts.list_names():
+        if group_text.isdecimal() and int(group_text) < first_group:
+            starts.remove(name)
+    return deleted
+
+
+def _write_start(archive: Archive, group: int, now_ms: int) -> str:
+    starts = markers.open_archive_starts(archive.repository.objects, archive.folder)
+    return starts.add(str(group), markers.ArchiveStart(group, markers.describe_process(), now_ms))
+
+
+def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int:
+    """Return the first group that a reader of a snapshot may need. The pin of a user keeps only the snapshot."""
+    positions = []
+    for pin in list_active_pins(archive.repository, now_ms):
+        if pin.value.until_ms is not None and has_snapshot(archive.repository, pin.subject):
+            manifest = archive.repository.read_manifest(pin.subject)
+            if manifest.cluster_id == archive.cluster_id:
+                positions.append(get_snapshot_position(manifest))
+    return find_first_needed_group(archive, min(positions), 1 << 62) if positions else default
