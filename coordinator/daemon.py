@@ -44,6 +44,7 @@ from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.retention.pruner import Pruner
 from coordinator.schedule.scheduler import PolicyStore, Scheduler
 from coordinator.schedule.service import DRILLS_SERVICE, POLICIES_SERVICE, DrillsService, PoliciesService
+from coordinator.snapshots.change_copier import ChangeCopier, read_change_log_status
 from coordinator.snapshots.copier import Copier
 from coordinator.snapshots.records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from coordinator.snapshots.service import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
@@ -277,6 +278,15 @@ async def _serve_cluster(
             locate=locate_repository,
             rate_limit=config.copy_rate_limit,
         )
+        change_copier = ChangeCopier(
+            known_repositories=known_repositories,
+            policies=policies,
+            cluster_id=lambda: client.cluster_id,
+            read_change_log=lambda: read_change_log_status(client.admin),
+            clock=clock_ms,
+            locate=locate_repository,
+            throttle=copier.throttle,
+        )
         repositories.on_accepted = copier.reset_backoff
         missing = MissingSnapshotMonitor(client, known_repositories, clock_ms)
         jobs.on_ended += [missing.wake, archive.refresh_window]
@@ -285,6 +295,7 @@ async def _serve_cluster(
             pruner.wake()
             # After a repair, an operator runs the policy, and expects the copy at once.
             copier.reset_backoff()
+            change_copier.reset_backoff()
 
         scheduler.on_success = wake_after_backup
         scheduler.on_published = heartbeats.report_snapshot
@@ -362,6 +373,7 @@ async def _serve_cluster(
         leader_loops = [
             jobs.run_as_leader, scheduler.run, recoveries.run_as_leader, lambda: archive.run(jobs.ready),
             lambda: pruner.run(jobs.ready), lambda: copier.run(jobs.ready), lambda: missing.run(jobs.ready),
+            lambda: change_copier.run(jobs.ready),
         ]  # fmt: skip
         audit_task = (
             asyncio.create_task(server.authorizer.audit.run(client.audit.append))

@@ -455,10 +455,12 @@ def _check_copies(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
         behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
         is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
         if copies.failures or is_late:
+            is_about_changes = policy.spec.continuous_ms and not policy.is_copy_behind(repository)
+            subject = f"changes of policy {name} are" if is_about_changes else f"snapshot of policy {name} is"
             yield Condition(
                 Kind.COPY_BEHIND, f"{name}/{target}",
                 _ERROR if copies.failures > schedule.retry.attempts else _WARNING,
-                f"The newest snapshot of policy {name} is not copied to repository {target}.",
+                f"The newest {subject} not copied to repository {target}.",
                 "Correct the cause. The copy is tried again by itself, and after each backup.",
                 _format_run_command(policy), copies.last_error,
             )  # fmt: skip

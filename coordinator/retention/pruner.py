@@ -18,6 +18,7 @@ import structlog
 
 from coordinator.backup.lineage import HistoryDecisions
 from coordinator.repositories.access import RepositoryThreads
+from coordinator.retention.archives import delete_abandoned_archives, prune_before_window
 from coordinator.retention.planning import RetentionCandidate, SnapshotDecision, plan_retention
 from coordinator.schedule.policies import BackupPolicy, RetentionSettings, RunKind
 from coordinator.schedule.scheduler import PolicyStore, run_periodically
@@ -28,9 +29,10 @@ from quiesce.errors import (
     UnknownRepository,
     wrap_errors_after_change,
 )
-from quiesce.text import DAY_MS
+from quiesce.text import DAY_MS, format_amount
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
+from quiesce_core.repository.archive import Archive
 from quiesce_core.repository.garbage import CollectionResult, collect_garbage
 from quiesce_core.repository.removal import (
     RemovalContext,
@@ -59,6 +61,8 @@ class SnapshotOwner:
     policy: str
     rules: RetentionSettings
     decisions: HistoryDecisions = field(default_factory=HistoryDecisions)
+    # The length of the recovery window. 0: no continuous backup.
+    window_ms: int = 0
 
     def owns_snapshot(self, manifest: Manifest) -> bool:
         """Return whether a run of this policy made the snapshot, in this cluster or in one that has handed it over."""
@@ -126,9 +130,18 @@ def _plan_from_manifests(
         )
         for manifest in own_manifests
     ]
-    return plan_retention(
-        [*snapshots, upcoming] if upcoming else snapshots, owner.rules, {**constraints.pins, **pins}, now_ms
-    )
+    candidates = [*snapshots, upcoming] if upcoming else snapshots
+    return plan_retention(candidates, owner.rules, {**constraints.pins, **pins}, now_ms, owner.window_ms)
+
+
+def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
+    """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
+    deleted = delete_abandoned_archives(repository, {owner.cluster_id, *owner.decisions.handed_over}, now_ms)
+    if owner.window_ms:
+        snapshots = list(filter(owner.owns_snapshot, repository.list_snapshots(lambda _: None)))
+        archive = Archive(repository, owner.cluster_id)
+        deleted += prune_before_window(archive, snapshots, now_ms - owner.window_ms, now_ms)
+    return deleted
 
 
 def remove_expired_snapshot(
@@ -172,13 +185,14 @@ _COPY_PINS_TIMEOUT_S = 3.0
 Result = TypeVar("Result")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PruneResult:
     """The decisions, the removed snapshots, and the reasons why others could not be removed."""
 
     decisions: list[SnapshotDecision]
     removed: list[str]
     refused: dict[str, str]
+    removed_change_files: int = 0
 
 
 class RetentionRoute(NamedTuple):
@@ -423,6 +437,8 @@ class Pruner:
         lines += [
             f"snapshot {snapshot_id} was not deleted: {reason}" for snapshot_id, reason in result.refused.items()
         ][:_MAX_LISTED_REMOVALS]
+        if result.removed_change_files:
+            lines.append(f"{format_amount(result.removed_change_files, 'change files')} deleted: no restore needs them")
         with wrap_errors_after_change("Snapshots were deleted", happened=bool(result.removed)):
             await self._add_policy_events(policy_name, lines)
             if last_error is None:
@@ -457,6 +473,10 @@ class Pruner:
             log.info(action, policy=policy.spec.name, snapshot=decision.snapshot_id, why="; ".join(decision.reasons))
             if not decision.keep:
                 await self._prune_snapshot(location, policy, decision.snapshot_id, kept_ids, now_ms, result)
+        owner = await self._build_owner(policy)
+        result.removed_change_files += await self.threads.run_with_repository(
+            location, lambda opened: prune_change_files(opened, owner, now_ms)
+        )
 
     async def _prune_snapshot(
         self,
@@ -507,9 +527,8 @@ class Pruner:
         return result
 
     async def _build_owner(self, policy: BackupPolicy) -> SnapshotOwner:
-        return SnapshotOwner(
-            self._cluster_id() or "", policy.spec.name, policy.spec.rules, await self._load_decisions()
-        )
+        spec, decisions = policy.spec, await self._load_decisions()
+        return SnapshotOwner(self._cluster_id() or "", spec.name, spec.rules, decisions, spec.continuous_ms)
 
     async def _add_policy_events(self, policy_name: str, lines: list[str]) -> None:
         def append_events(policy: BackupPolicy) -> BackupPolicy:

@@ -214,7 +214,9 @@ class BackupPolicySpec(ScheduleSpec):
         count_rules = [(self.retention.last, 0), (self.retention.minimum, 0)]
         count_rules += [(count, _PERIOD_MS[name]) for name, count, _ in self.retention.list_period_rules()]
         # A rule counts only periods with a snapshot. So 24 hourly snapshots of a nightly policy last for 24 days.
-        return max(self.retention.within_ms, *(count * max(period_ms, interval_ms) for count, period_ms in count_rules))
+        periods_ms = [count * max(period_ms, interval_ms) for count, period_ms in count_rules]
+        # The recovery window needs a snapshot from before its beginning.
+        return max(self.retention.within_ms, self.continuous_ms and self.continuous_ms + interval_ms, *periods_ms)
 
     @property
     def rules(self) -> RetentionSettings:
@@ -368,7 +370,7 @@ class BackupPolicy:
 
     def is_retention_due(self, now_ms: int) -> bool:
         """Return whether to apply the retention rules: after each success and once a day, but never while paused."""
-        if self.spec.retention.keeps_all or self.paused:
+        if (self.spec.retention.keeps_all and not self.spec.continuous_ms) or self.paused:
             return False
         # This is also true if the clock was set back.
         return self.retained_ms < self.backups.last_success_ms or not 0 <= now_ms - self.retained_ms < DAY_MS

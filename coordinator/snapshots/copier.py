@@ -44,7 +44,7 @@ log = structlog.get_logger("copies")
 CHECK_INTERVAL_S = 60.0
 
 
-class _CopyCancelled(Exception):
+class CopyCancelled(Exception):
     """Another coordinator leads now, or this one ends. Raised in the thread that copies."""
 
 
@@ -106,7 +106,7 @@ class Copier:
         self._histories = histories
         self._clock = clock
         self._locate = locate
-        self._throttle = Throttle(rate_limit)
+        self.throttle = Throttle(rate_limit)
         # A slow site must not take the threads of backups.
         self._threads = RepositoryThreads(known_repositories)
         # One copy at a time for each source and target, so that a site that hangs does not delay the others.
@@ -254,7 +254,7 @@ class Copier:
 
         def check_stopped(_done: int, _total: int) -> None:
             if stopped.is_set():
-                raise _CopyCancelled
+                raise CopyCancelled
 
         def copy_next_snapshot() -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
@@ -271,7 +271,7 @@ class Copier:
                         target_repository,
                         source_repository.read_manifest(snapshot_id),
                         check_stopped,
-                        self._throttle,
+                        self.throttle,
                     )
                 except (DamagedObject, SnapshotExists) as error:
                     errors[snapshot_id] = error

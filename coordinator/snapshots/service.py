@@ -414,6 +414,7 @@ class RetentionService(RetentionServicer):
         response = retention_pb2.ApplyRetentionResponse(
             decisions=map(decision_to_message, result.decisions),
             removed=result.removed,
+            removed_change_files=result.removed_change_files,
             refused=[
                 retention_pb2.RefusedRemoval(snapshot_id=snapshot_id, why=reason)
                 for snapshot_id, reason in result.refused.items()

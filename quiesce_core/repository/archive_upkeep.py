@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -11,10 +12,11 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import archive_format, markers, storage
-from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive_format import ChangeFile, ChangeFileHeader, SummaryHeader
 from quiesce_core.repository.archive_outline import (
     build_summary,
@@ -176,68 +178,73 @@ def copy_archive(
 ) -> ArchiveCopy:
     """Copy the files after the last one of the target, in order and under the same numbers.
 
-    `progress` gets the number of files done, and their total.
+    After each file, `progress` gets the number of groups done, and their total.
 
     Raises:
         DamagedObject: a file of the source is missing or damaged. The others are copied, so the target has a gap.
         RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
     """
     first_group, end = source.read_first_group(), target.read_end()
-    start = archive_format.list_group_numbers(first_group).start
-    if end is not None:
-        start = end.number + 1
-    elif (target_group := target.read_first_group()) < first_group:
-        _write_start(target, first_group, 0)
-    else:
-        start = archive_format.list_group_numbers(target_group).start
-    groups = source.list_groups(max(first_group, archive_format.get_group(start)))
-    next_number, copied, damage = max(start, archive_format.list_group_numbers(first_group).start), 0, None
-    last_number, digest, position = (end.number, end.digest, end.position) if end else (start - 1, "", None)
-    for group in groups:
-        sizes = {number: size for number, size in source.list_files(group).items() if number >= start}
-        # A listing may lack a file that was written during it.
-        numbers = range(max(start, archive_format.list_group_numbers(group).start), max(sizes, default=0) + 1)
-        for number, file in _read_files_or_damage(source, {number: sizes.get(number, 0) for number in numbers}):
-            if number > next_number:
-                missing = source.repository.build_damage_error(source.format_name(next_number), "it is missing")
-                damage = damage or missing
-            next_number = number + 1
-            if isinstance(file, DamagedObject):
-                damage = damage or file
-                continue
-            if not copied:
-                _prepare_target(target, last_number if end else None)
-            if number == last_number + 1 and digest and file.header.previous not in ("", digest):
-                detail = (
-                    f"its change file {last_number} is not that of {source.repository.location}. Copy to another one"
-                )
-                raise RepositoryUnusable(repository=target.repository.location, detail=detail)
-            if throttle is not None:
-                throttle.consume(len(file.data))
-            if not target.put_file(file):
-                # Another process copies, too. If its file differs, the next copy or check reports that.
-                target.lock_file(number)
-            last_number, digest, position, copied = number, file.header.digest, file.header.span.until, copied + 1
-            remaining_groups = groups[-1] - group
-            progress(copied, copied + numbers[-1] - number + remaining_groups * archive_format.GROUP_FILES)
-    if archive_format.get_group(last_number) > archive_format.get_group(max(start - 1, 0)):
+    if end is None:
+        if (target_group := target.read_first_group()) < first_group:
+            _write_start(target, first_group, clock_ms())
+        first_group = max(first_group, target_group)
+    start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
+    groups, copied, damage = source.list_groups(archive_format.get_group(start)), 0, None
+    for file in _read_files_from(source, groups, start):
+        if isinstance(file, DamagedObject):
+            damage = damage or file
+            continue
+        if not copied:
+            _prepare_target(source, target, end, file.header)
+        if throttle is not None:
+            throttle.consume(len(file.data))
+        if not target.put_file(file):
+            # Another process copies, too. If its file differs, the next copy or check reports that.
+            target.lock_file(file.header.number)
+        end, copied = ArchiveEnd.from_header(file.header), copied + 1
+        progress(archive_format.get_group(end.number) - groups[0], groups[-1] - groups[0] + 1)
+    if (
+        copied
+        and end is not None
+        and archive_format.get_group(end.number) > archive_format.get_group(max(start - 1, 0))
+    ):
         summarize_full_groups(target)
     if damage is not None:
         raise damage
-    return ArchiveCopy(copied, position)
+    return ArchiveCopy(copied, end.position if end else None)
 
 
-def _prepare_target(target: Archive, last_number: int | None) -> None:
+def _read_files_from(archive: Archive, groups: list[int], next_number: int) -> Iterator[ChangeFile | DamagedObject]:
+    """Yield all files from a number on, and the damage between them."""
+    for group in groups:
+        sizes = archive.list_files(group)
+        if sizes and next_number < (group_start := archive_format.list_group_numbers(group).start):
+            yield archive.repository.build_damage_error(archive.format_name(next_number), "it is missing")
+            next_number = group_start
+        # A listing may lack a file that was written during it, so each number is tried.
+        numbers = range(next_number, max(sizes, default=-1) + 1)
+        for number, file in _read_files_or_damage(archive, {number: sizes.get(number, 0) for number in numbers}):
+            next_number = number + 1
+            yield file
+
+
+def _prepare_target(source: Archive, target: Archive, end: ArchiveEnd | None, header: ChangeFileHeader) -> None:
+    """Check that the target can get the file with this header."""
     target.repository.reload_rotated_keys()
-    if last_number is not None:
-        # An earlier copy may have died before it locked its last file.
-        target.lock_file(last_number)
+    if end is None:
+        return
+    if header.number == end.number + 1 and end.digest and header.previous not in ("", end.digest):
+        detail = f"its change file {end.number} is not that of {source.repository.location}. Copy to another repository"
+        raise RepositoryUnusable(repository=target.repository.location, detail=detail)
+    # An earlier copy may have died before it locked its last file.
+    target.lock_file(end.number)
 
 
-def find_first_needed_group(archive: Archive, position: ChangePosition, time_ms: int) -> int:
-    """Return the first group that may have changes after a position, or after a time. The last group is always needed."""
-    needed_group = archive.read_first_group()
-    for group in archive.list_groups(needed_group):
+def find_first_needed_group(archive: Archive, position: ChangePosition, time_ms: float = math.inf) -> int:
+    """Return the first group that may have changes after a position, or after a time. The last group always counts."""
+    needed_group = 0
+    for group in archive.list_groups():
         number = archive_format.list_group_numbers(group).start
         # If this file cannot be read, a later group decides.
         with contextlib.suppress(DamagedObject):
@@ -291,4 +298,4 @@ def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int
             manifest = archive.repository.read_manifest(pin.subject)
             if manifest.cluster_id == archive.cluster_id:
                 positions.append(get_snapshot_position(manifest))
-    return find_first_needed_group(archive, min(positions), 1 << 62) if positions else default
+    return find_first_needed_group(archive, min(positions)) if positions else default

@@ -3,8 +3,8 @@
 A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
 last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
 `verify_snapshot` reads one snapshot completely. A check records which packs are damaged. New snapshots do
-not use them, and the next check reads them again. Of each change file, a check reads the header. A group of change files
-takes its turn among the packs to be read completely.
+not use them, and the next check reads them again. Of each change file, a check reads the header. A group of change
+files takes its turn among the packs to be read completely.
 
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
 content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
@@ -41,7 +41,7 @@ from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, SegmentRow
 
 
 class CheckCursor(msgspec.Struct, frozen=True):
-    """How far a check has read: the digest of its last pack, or the name of a group. `at_ms` is in Unix milliseconds."""
+    """How far a check has read: the digest of its last pack, or the name of a group. `at_ms`: Unix milliseconds."""
 
     last: str
     at_ms: int
@@ -110,13 +110,7 @@ def check_repository(
             detail = f"it has {stored_packs[pack].size} bytes, not {size}" if pack in stored_packs else "it is missing"
             name = storage.format_pack_name(pack)
             damages.append(ObjectDamage(name, repository.build_damage_error(name, detail), needed_by[pack]))
-    if repository.encrypted:
-        # Imported here, because the library takes time to load.
-        from quiesce_core.repository.keys import read_key_slots
-
-        read_key_slots(
-            repository.encrypted.inner, lambda error: damages.append(ObjectDamage(error.fields["object"], error, []))
-        )
+    damages += _check_key_slots(repository)
     complete_sizes = {
         pack: size for pack, size in needed_sizes.items() if pack in stored_packs and stored_packs[pack].size == size
     }
@@ -191,6 +185,18 @@ def _read_next_data(
             if key in next_keys:
                 _save_cursor(cursors, CheckCursor(key, now_ms))
     return read_bytes
+
+
+def _check_key_slots(repository: Repository) -> list[ObjectDamage]:
+    damages: list[ObjectDamage] = []
+    if repository.encrypted:
+        # Imported here, because the library takes time to load.
+        from quiesce_core.repository.keys import read_key_slots
+
+        read_key_slots(
+            repository.encrypted.inner, lambda error: damages.append(ObjectDamage(error.fields["object"], error, []))
+        )
+    return damages
 
 
 def _check_user_tables(repository: Repository, manifests: list[Manifest]) -> Iterator[ObjectDamage]:

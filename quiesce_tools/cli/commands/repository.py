@@ -57,8 +57,8 @@ from quiesce_tools.json_forms import protection_to_json
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
     "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
-    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery window, "
-    "which ends with the next snapshot."
+    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery "
+    "window, which ends with the next snapshot."
 )
 
 
@@ -329,7 +329,7 @@ def copy_repository_snapshots(
     cluster_ids, change_files = {manifest.cluster_id for manifest in manifests}, 0
     for archived_id in [] if snapshot_id else list_archived_clusters(source):
         if archived_id in cluster_ids or not cluster_id:
-            with output.show_progress("Copy changes", unit="files") as bar:
+            with output.show_progress("Copy changes", unit="groups") as bar:
                 archives = Archive(source, archived_id), Archive(destination, archived_id)
                 change_files += copy_archive(*archives, bar.update, throttle).files
     if change_files:

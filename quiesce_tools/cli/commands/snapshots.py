@@ -455,6 +455,8 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
                 applied = retention.apply(policy)
                 decisions = list(applied.decisions)
                 refused = {refusal.snapshot_id: refusal.why for refusal in applied.refused}
+                if applied.removed_change_files:
+                    output.print_message(f"{format_amount(applied.removed_change_files, 'change files')} deleted.")
             for decision in decisions:
                 outcome = "keep" if decision.keep else "would go" if dry_run else "gone"
                 reason = "; ".join(decision.reasons)
