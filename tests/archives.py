@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from typing import Any
+
+import msgspec
 
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive import Archive
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, TableSummary, Totals
+from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 
 START_MS = 1_800_000_000_000
 
@@ -65,3 +70,26 @@ def write_archive(
         end = archive.append(end, [change for command in batch for change in command], get_position(last), last.time_ms)
     archive.append(end, [], until or ChangePosition(end.position.log_index), end.time_ms + 1000)
     return archive
+
+
+def publish_empty_snapshot(repository: Repository, cluster_id: str, index: int, **fields: Any) -> Manifest:
+    """Publish a complete snapshot without databases, with the time that `make_change` gives this index."""
+    digest, size = repository.put_table(table := PageTable([], [], []))
+    time_ms = START_MS + index * 1000
+    manifest = Manifest(
+        snapshot_id=f"{cluster_id}-{index}",
+        cluster_id=cluster_id,
+        node_id=1,
+        log_position=ManifestPosition(1, index, time_ms, 1),
+        content_id=compute_table_content_id(table),
+        complete=True,
+        databases=[],
+        table=TableSummary(digest, size, 0),
+        packs=[],
+        totals=Totals(0, 0, 0, 0, 0, 0, 0, 0, 0),
+        base=None,
+        started_ms=time_ms,
+        ended_ms=time_ms,
+    )
+    repository.publish_manifest(manifest := msgspec.structs.replace(manifest, **fields))
+    return manifest

@@ -1,4 +1,4 @@
-"""Deletes the change files that the recovery window no longer needs. `planning.py` keeps the snapshots that it needs."""
+"""Deletes the change files that the recovery window no longer needs. `planning.py` keeps its snapshots."""
 
 from __future__ import annotations
 

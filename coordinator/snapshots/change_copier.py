@@ -1,4 +1,4 @@
-"""Copies the change files of a policy with continuous backup to its other repositories, some seconds after the archiver.
+"""Copies the change files of a policy with continuous backup to its other repositories, soon after the archiver.
 
 The repositories show which files are missing, so the next coordinator continues where the copy ended. The cluster says
 whether there are new changes. So an idle cluster causes few requests.

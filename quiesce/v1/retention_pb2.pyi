@@ -139,6 +139,9 @@ class ApplyRetentionResponse(_message.Message):
     DECISIONS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    REMOVED_CHANGE_FILES_FIELD_NUMBER: _builtins.int
+    removed_change_files: _builtins.int
+    """The number of deleted change files. They were older than the recovery window and its first snapshot."""
     @_builtins.property
     def decisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetentionDecision]: ...
     @_builtins.property
@@ -153,10 +156,11 @@ class ApplyRetentionResponse(_message.Message):
         decisions: _abc.Iterable[Global___RetentionDecision] | None = ...,
         removed: _abc.Iterable[_builtins.str] | None = ...,
         refused: _abc.Iterable[Global___RefusedRemoval] | None = ...,
+        removed_change_files: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "refused", b"refused", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "refused", b"refused", "removed", b"removed", "removed_change_files", b"removed_change_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

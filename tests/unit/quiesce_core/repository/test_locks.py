@@ -16,10 +16,14 @@ from hypothesis import strategies as st
 
 from nodes.offline.restore import restore_node
 from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, UnsupportedAddress
+from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address, normalize_utc_time
 from quiesce_core.repository import Repository, open_repository, storage, verify_snapshot
 from quiesce_core.repository import repository as repository_module
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
 from quiesce_core.repository.keys import create_repository, generate_key
@@ -30,6 +34,7 @@ from quiesce_core.repository.s3_connection import S3Connection
 from quiesce_core.repository.versions import BucketVersions
 from quiesce_core.snapshot import Manifest
 from quiesce_tools.cli.main import run
+from tests.archives import make_change, write_archive
 from tests.s3_server import LOCKED_BUCKET, S3Server
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.unit.quiesce_core.repository.conftest import overwrite_object
@@ -106,6 +111,30 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
     verify_snapshot(rescued, "s2")
     with pytest.raises(RepositoryUnusable, match="past"):
         take_snapshot(store, past, "s3")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("small_groups")
+def test_change_files_and_their_copies_survive_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
+    changes, origin = [make_change(index) for index in range(1, 19)], ChangePosition(0)
+    key = (tmp_path / "key").read_text()
+    create_repository(str(tmp_path / "source"), {"cluster": key} if key else {}, 1)
+    source = write_archive(open_repository(tmp_path / "source"), "c1", changes[:6])
+    repository = open_repository(address)
+    back_up(build_sample_store(pages=1), repository, "s1")
+    # This writer dies before it locks its file. The next one locks it.
+    repository.objects.put_if_absent(source.format_name(0), source.read_file(0).data)
+    copy_archive(source, Archive(repository, "c1"))
+    write_archive(source.repository, "c1", changes[6:9])
+    for number in (4, 5):
+        repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
+    Archive(repository, "c1").lock_file(4)
+    summarize_full_groups(write_archive(repository, "c1", changes[9:]))
+    before = a_moment()
+    attack(s3, address)
+    past = Archive(open_repository(build_past_address(address, before)), "c1")
+    assert list(past.read_changes(origin)) == changes
+    assert [(span.after, span.until) for span in describe_archive(past).ranges] == [(origin, ChangePosition(18))]
 
 
 def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(

@@ -1,0 +1,145 @@
+"""Retention and copies of a policy with continuous backup: real directories, and policies in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coordinator.retention.archives import ABANDONED_ARCHIVE_MS
+from coordinator.retention.planning import RetentionCandidate, plan_retention
+from coordinator.schedule.policies import BackupPolicy, BackupPolicySpec, RetentionSettings
+from coordinator.snapshots.change_copier import IDLE_COPY_INTERVAL_MS, ChangeCopier
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms
+from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import archive_format, open_repository
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_outline import compute_window
+from quiesce_core.repository.removal import remove_snapshot
+from tests.archives import START_MS, make_change, publish_empty_snapshot, write_archive
+from tests.unit.coordinator.fakes import FakeCluster, new_repository
+from tests.unit.coordinator.retention.test_retention import HOUR, Coordinator
+from tests.unit.coordinator.snapshots.test_copier import CopierFixture
+
+CHANGES = [make_change(index) for index in range(1, 31)]
+
+
+@pytest.fixture(autouse=True)
+def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_format, "GROUP_FILES", 4)
+
+
+async def start(tmp_path: Path, window_ms: int, snapshots: list[int], **rules: int) -> tuple[Coordinator, Archive]:
+    coordinator = Coordinator(FakeCluster(), new_repository(tmp_path))
+    spec = BackupPolicySpec("nightly", every_ms=HOUR, retention=RetentionSettings(**rules), continuous_ms=window_ms)
+    await coordinator.policies.add_policy(BackupPolicy.from_spec(spec, START_MS))
+    repository = open_repository(coordinator.repository)
+    for index in snapshots:
+        publish_empty_snapshot(repository, "fake", index, policy="nightly")
+    coordinator.time_ms = START_MS + 30_000
+    return coordinator, write_archive(repository, "fake", CHANGES, commands_per_file=1)
+
+
+async def test_retention_keeps_the_whole_window_restorable(tmp_path: Path) -> None:
+    coordinator, archive = await start(tmp_path, 10_000, [2, 9, 13, 22, 28], last=1)
+    other = write_archive(archive.repository, "other", CHANGES)
+    plan = {decision.snapshot_id: decision.reasons for decision in await coordinator.keeper.plan_retention("nightly")}
+    assert plan["fake-22"] == ("in the recovery window of 10 s",)
+    assert plan["fake-13"] == ("the recovery window of 10 s starts from it, and older change files are deleted",)
+    result = await coordinator.keeper.apply_retention("nightly")
+    assert (result.removed, result.removed_change_files) == (["fake-2", "fake-9"], 12)
+    assert "12 change files deleted: no restore needs them" in await coordinator.events()
+    [window] = compute_window(archive).ranges
+    assert (window.start, window.end) == (ChangePosition(13), ChangePosition(30))
+    assert list(other.read_changes(ChangePosition(0))) == CHANGES
+
+
+async def test_changes_expire_also_if_all_snapshots_stay(tmp_path: Path) -> None:
+    coordinator, archive = await start(tmp_path, 10_000, [2, 13])
+    await coordinator.run_due_retention()
+    assert (len(coordinator.snapshot_ids()), archive.list_groups()[0]) == (2, 3)
+
+
+@pytest.mark.parametrize(("snapshots", "first_group"), [([], 0), ([2], 0), ([29], 5)])
+async def test_changes_stay_if_they_are_in_the_window_or_needed(
+    tmp_path: Path, snapshots: list[int], first_group: int
+) -> None:
+    coordinator, archive = await start(tmp_path, 10_000, snapshots, last=1)
+    await coordinator.keeper.apply_retention("nightly")
+    assert archive.list_groups()[0] == first_group
+
+
+async def test_an_archive_that_has_ended_goes_with_its_last_snapshot(tmp_path: Path) -> None:
+    coordinator, archive = await start(tmp_path, 0, [5, 40], last=2)
+    later_ms = max(clock_ms(), START_MS) + ABANDONED_ARCHIVE_MS + HOUR
+    coordinator.time_ms = later_ms
+    assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
+    remove_snapshot(archive.repository, "fake-5", lambda _: None, now_ms=later_ms)
+    coordinator.time_ms = START_MS + HOUR
+    assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 0
+    coordinator.time_ms = later_ms
+    assert (await coordinator.keeper.apply_retention("nightly")).removed_change_files == 32
+    write_archive(archive.repository, "fake", [make_change(50)], after=ChangePosition(45))
+    assert compute_window(archive).outline.gaps == []
+
+
+@given(st.sets(st.integers(0, 100), min_size=1), st.integers(1, 100), st.sets(st.integers(0, 100)))
+def test_each_time_of_the_window_keeps_its_nearest_snapshot(times: set[int], window_ms: int, damaged: set[int]) -> None:
+    candidates = [RetentionCandidate(str(at_ms), at_ms, intact=at_ms not in damaged) for at_ms in times]
+    decisions = plan_retention(candidates, RetentionSettings(last=1), {}, 100, window_ms)
+    kept = {decision.at_ms for decision in decisions if decision.keep}
+    for time_ms in range(100 - window_ms, 101):
+        if earlier := [at_ms for at_ms in times - damaged if at_ms <= time_ms]:
+            assert max(earlier) in kept
+
+
+async def test_new_changes_are_copied_and_failures_are_recorded(tmp_path: Path) -> None:
+    site, change_log = CopierFixture(tmp_path), ChangeLogStatus()
+
+    async def read_change_log() -> ChangeLogStatus:
+        return change_log
+
+    copier = ChangeCopier(
+        known_repositories=site.known,
+        policies=site.policies,
+        cluster_id=lambda: "fake",
+        read_change_log=read_change_log,
+        clock=lambda: site.time_ms,
+        locate=site.copier._locate,
+        throttle=Throttle(0),
+    )
+
+    def archive_changes(first: int, last: int) -> None:
+        write_archive(open_repository(str(site.here)), "fake", CHANGES[first - 1 : last])
+        change_log.last.CopyFrom(CHANGES[last - 1].position)
+        change_log.archived.CopyFrom(ChangePosition(last).to_message())
+
+    async def copy() -> int:
+        """Do what is due, and return the number of copies that were started."""
+        await copier.start_due_copies()
+        return len(await asyncio.gather(*filter(None, (progress.task for progress in copier._progress.values()))))
+
+    await site.backup(1)
+    await site.policies.update_policy("nightly", lambda old: replace(old, spec=replace(old.spec, continuous_ms=HOUR)))
+    archive_changes(1, 10)
+    assert await copy() == 0, "the target does not exist before its first snapshot"
+    await site.copy()
+    assert [await copy(), await copy()] == [1, 0]
+    site.time_ms += IDLE_COPY_INTERVAL_MS
+    assert [await copy(), await copy()] == [1, 0]
+    archive_changes(11, 20)
+    shutil.move(site.there, tmp_path / "away")
+    assert [await copy(), await copy()] == [1, 0]
+    assert (await site.policy()).get_copy_state("offsite").failures == 1
+    shutil.move(tmp_path / "away", site.there)
+    site.time_ms += 60_000
+    assert await copy() == 1
+    assert (await site.policy()).get_copy_state("offsite").failures == 0
+    assert list(Archive(open_repository(str(site.there)), "fake").read_changes(ChangePosition(0))) == CHANGES[:20]

@@ -1,0 +1,266 @@
+"""Checks, repairs, copies, retention and keys, with the change files of an archive."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from quiesce.errors import (
+    ArchiveAdvanced,
+    ChangesNotArchived,
+    DamagedObject,
+    RepositoryLocked,
+    RepositoryUnusable,
+)
+from quiesce.records.changes import ChangePosition
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.repository import Repository, archive_format, archive_upkeep, open_repository
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_outline import compute_window, describe_archive, summarize_full_groups
+from quiesce_core.repository.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
+from quiesce_core.repository.check import check_repository, repair_repository
+from quiesce_core.repository.garbage import collect_garbage
+from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
+from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
+from quiesce_tools.cli.main import run
+from tests.archives import START_MS, make_change, publish_empty_snapshot, write_archive
+
+pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
+CLUSTER = "c0ffee"
+ORIGIN = ChangePosition(0)
+# With one in each file, change N is in file N. File 14 ends the archive, in its fourth group.
+CHANGES = [make_change(index) for index in range(1, 14)]
+
+
+def create(directory: Path, key: str = "") -> Repository:
+    create_repository(str(directory), {"cluster": key} if key else {}, 1)
+    return open_repository(directory, key=key)
+
+
+def fill(repository: Repository) -> Archive:
+    archive = write_archive(repository, CLUSTER, CHANGES, commands_per_file=1)
+    summarize_full_groups(archive)
+    return archive
+
+
+def list_damaged(repository: Repository, read_fraction: float = 0) -> list[str]:
+    return [damage.name for damage in check_repository(repository, read_fraction, clock_ms()).damages]
+
+
+def swap(path: Path, other: Path) -> None:
+    data = path.read_bytes()
+    path.write_bytes(other.read_bytes())
+    other.write_bytes(data)
+
+
+def flip(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("kind", ["missing", "missing group", "swapped", "cut", "extended", "changed", "foreign"])
+def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str, encrypted: bool) -> None:
+    key, chooser = generate_key() if encrypted else "", random.Random(f"{kind}{encrypted}")
+    repository, root = create(tmp_path / "repository", key), tmp_path / "repository"
+    fill(repository)
+    copy = create(tmp_path / "copy")
+    copy_archive(Archive(repository, CLUSTER), Archive(copy, CLUSTER))
+    # The same changes, but written at other times.
+    other = Archive(create(tmp_path / "other"), CLUSTER, lambda: START_MS)
+    end = other.start(ORIGIN, START_MS)
+    for change in CHANGES:
+        end = other.append(end, [change], ChangePosition(change.position.index, 0), 0)
+    for number in (chooser.choice([1, 2, 3]), chooser.choice([4, 7, 8, 11])):
+        name = archive_format.format_change_file_name(CLUSTER, number)
+        path, size = root / name, (root / name).stat().st_size
+        neighbour = root / archive_format.format_change_file_name(CLUSTER, number + 1)
+        damage: dict[str, Callable[[], object]] = {
+            "missing": path.unlink,
+            "missing group": lambda: shutil.rmtree(path.parent),  # noqa: B023
+            "swapped": lambda: swap(path, neighbour),  # noqa: B023
+            "cut": lambda: path.write_bytes(path.read_bytes()[: chooser.randrange(size)]),  # noqa: B023
+            "extended": lambda: path.write_bytes(path.read_bytes() + b"\0"),  # noqa: B023
+            "changed": lambda: flip(path, -1),  # noqa: B023
+            "foreign": lambda: repository.objects.replace(name, other.read_file(number).data),  # noqa: B023
+        }
+        damage[kind]()
+        archive = Archive(repository := open_repository(root, key=key), CLUSTER)
+        with pytest.raises(DamagedObject):
+            list(archive.read_changes(ORIGIN))
+        assert list(archive.read_changes(ChangePosition(12))) == CHANGES[12:], "later changes can still be read"
+        assert list_damaged(repository, 1 if kind == "changed" else 0)
+        assert list_damaged(repository), "the next check does not forget it"
+        assert describe_archive(archive).gaps
+        assert repair_repository(repository, None, 0, clock_ms()).remaining_damages
+        assert not repair_repository(repository, copy, 0, clock_ms()).remaining_damages
+        assert list(archive.read_changes(ORIGIN)) == CHANGES
+        assert not describe_archive(Archive(repository, CLUSTER)).gaps
+
+
+def test_lost_last_groups_and_damaged_summaries_are_reported(tmp_path: Path) -> None:
+    archive = fill(repository := create(tmp_path))
+    flip(tmp_path / (summary := archive_format.format_summary_name(CLUSTER, 1)), -1)
+    # Each check reads the groups after those of the check before.
+    assert sum(list_damaged(repository, 0.01) == [summary] for _ in range(4)) >= 1
+    assert repair_repository(repository, None, 0, clock_ms()).repaired == [summary]
+    for group in (2, 3):
+        shutil.rmtree(tmp_path / archive_format.format_group_name(CLUSTER, group))
+    assert list_damaged(repository) == [archive.format_name(8)]
+
+
+def test_the_window_begins_with_the_first_complete_snapshot_of_each_range(tmp_path: Path) -> None:
+    archive = write_archive(repository := create(tmp_path), CLUSTER, CHANGES[1:6], after=ChangePosition(1))
+    end = archive.read_end()
+    assert end is not None
+    archive.append_gap(end, ChangePosition(8), START_MS + 8000, "it was off")
+    write_archive(repository, CLUSTER, CHANGES[8:])
+    publish_empty_snapshot(repository, CLUSTER, 2, complete=False)
+    publish_empty_snapshot(repository, "other", 2)
+    for index in (0, 3, 5, 7, 10, 14):
+        publish_empty_snapshot(repository, CLUSTER, index)
+    ranges = compute_window(archive).ranges
+    assert [(part.start.log_index, part.end.log_index, len(part.snapshots)) for part in ranges] == [
+        (3, 6, 2),
+        (10, 13, 1),
+    ]
+    assert (ranges[1].start_ms, ranges[1].end_ms) == (START_MS + 10_000, START_MS + 14_000)
+
+
+def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Path) -> None:
+    source, target = fill(create(tmp_path / "source")), Archive(create(tmp_path / "target", generate_key()), CLUSTER)
+
+    def fail(_done: int, _total: int) -> None:
+        raise InterruptedError
+
+    for _ in range(6):
+        with pytest.raises(InterruptedError):
+            copy_archive(source, target, fail)
+    assert copy_archive(source, target) == (9, ChangePosition(13))
+    assert copy_archive(source, target) == (0, ChangePosition(13))
+    assert describe_archive(target) == describe_archive(source)
+    assert summarize_full_groups(target) == 0
+    assert list(target.read_changes(ORIGIN)) == CHANGES
+    assert not list_damaged(target.repository, 1)
+
+
+def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> None:
+    source, target = fill(create(tmp_path / "source")), Archive(create(tmp_path / "target"), CLUSTER)
+    source.repository.objects.delete(source.format_name(7))
+    with pytest.raises(DamagedObject, match=r"007\.changes"):
+        copy_archive(source, target)
+    assert [gap.gap for gap in describe_archive(target).gaps] == ["change file 7 is missing or damaged"]
+    assert list(target.read_changes(ChangePosition(7, 0))) == CHANGES[7:]
+    other = write_archive(create(tmp_path / "other"), CLUSTER, CHANGES[:2])
+    with pytest.raises(RepositoryUnusable, match="is not that of"):
+        copy_archive(source, other)
+    assert other.find_last_number() == 2
+
+
+def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> None:
+    archive = fill(repository := create(tmp_path / "repository"))
+    groups = [find_first_needed_group(archive, ChangePosition(index)) for index in (0, 2, 3, 6, 7, 99)]
+    assert groups == [0, 0, 1, 1, 2, 3]
+    assert find_first_needed_group(archive, ChangePosition(99), START_MS + 6999) == 1
+    assert [prune_archive(archive, group, clock_ms()) for group in (1, 2, 2)] == [4, 4, 0]
+    collect_garbage(repository, clock_ms() + 9 * DAY_MS, grace_ms=0)
+    assert archive.list_groups() == [2, 3]
+    assert list(archive.read_changes(ChangePosition(7))) == CHANGES[7:]
+    with pytest.raises(ChangesNotArchived, match="it begins at"):
+        list(archive.read_changes(ChangePosition(6)))
+    copy = Archive(create(tmp_path / "copy"), CLUSTER)
+    assert copy_archive(archive, copy).files == 7
+    for pruned in (archive, copy):
+        assert not list_damaged(pruned.repository, 1)
+        assert not describe_archive(pruned).gaps
+
+
+def test_a_writer_that_stood_still_does_not_write_into_a_pruned_group(tmp_path: Path) -> None:
+    archive = fill(repository := create(tmp_path))
+    old_end = archive_upkeep.ArchiveEnd.from_header(archive.read_file(2).header)
+    prune_archive(archive, 2, clock_ms())
+    with pytest.raises(ArchiveAdvanced):
+        Archive(repository, CLUSTER, lambda: clock_ms() + DAY_MS).append(old_end, [], ChangePosition(9), 0)
+
+
+def test_pruning_at_each_step_of_a_reader_does_not_disturb_it(tmp_path: Path) -> None:
+    archive = fill(repository := create(tmp_path))
+    snapshot_id = publish_empty_snapshot(repository, CLUSTER, 5).snapshot_id
+    pin_snapshot(repository, snapshot_id, "audit", owner="ann", now_ms=clock_ms())
+    with pin_while_reading(repository, snapshot_id, "restore", on_pin_failure=pytest.fail):  # type: ignore[arg-type]
+        assert prune_archive(archive, 3, clock_ms()) == 4
+        for change, expected in zip(archive.read_changes(ChangePosition(5)), CHANGES[5:], strict=True):
+            assert (change, prune_archive(archive, 3, clock_ms())) == (expected, 0)
+    assert prune_archive(archive, 3, clock_ms()) == 8, "the pin of a user keeps no changes"
+
+
+def test_a_reader_that_comes_during_the_announcement_is_not_disturbed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = fill(repository := create(tmp_path))
+    snapshot_id = publish_empty_snapshot(repository, CLUSTER, 1).snapshot_id
+
+    def pin(_failpoint: str) -> None:
+        pin_snapshot(repository, snapshot_id, "restore", owner="x", now_ms=clock_ms(), until_ms=clock_ms() + DAY_MS)
+
+    monkeypatch.setattr(archive_upkeep, "hit_failpoint", pin)
+    assert prune_archive(archive, 3, clock_ms()) == 0
+    assert list(archive.read_changes(ChangePosition(1))) == CHANGES[1:]
+
+
+@pytest.mark.parametrize("deletions", [0, 1, 3, 5, 7])
+def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletions: int) -> None:
+    archive = fill(repository := create(tmp_path))
+    delete, allowed = repository.objects.delete, iter(range(deletions))
+
+    def delete_or_die(name: str) -> None:
+        if next(allowed, None) is None:
+            raise InterruptedError
+        delete(name)
+
+    monkeypatch.setattr(repository.objects, "delete", delete_or_die)
+    with pytest.raises(InterruptedError):
+        prune_archive(archive, 2, clock_ms())
+    archive = Archive(repository := open_repository(tmp_path), CLUSTER)
+    assert not list_damaged(repository)
+    assert [span.after for span in describe_archive(archive).ranges] == [ChangePosition(7, 0)]
+    prune_archive(archive, 2, clock_ms())
+    assert [group for group in archive.list_groups() if archive.list_files(group)] == [2, 3]
+
+
+def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> None:
+    key, leaked_key = generate_key(), generate_key()
+    create_repository(str(tmp_path), {"cluster": key, "leaked": leaked_key}, 1)
+    writer, reader, thief = (open_repository(tmp_path, key=text) for text in (key, key, leaked_key))
+    write_archive(writer, CLUSTER, CHANGES[:3])
+    assert writer.encrypted is not None
+    rotate_keys(writer.encrypted, writer.id, {"cluster": key}, 2)
+    write_archive(writer, CLUSTER, CHANGES[3:])
+    assert list(Archive(reader, CLUSTER).read_changes(ORIGIN)) == CHANGES
+    assert Archive(thief, CLUSTER).read_file(1)
+    with pytest.raises(RepositoryLocked):
+        Archive(thief, CLUSTER).read_file(3)
+    assert not any(b"Item" in path.read_bytes() for path in tmp_path.rglob("*.changes"))
+
+
+def test_the_commands_cover_change_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    source, target = str(tmp_path / "source"), str(tmp_path / "target")
+    archive = fill(repository := create(tmp_path / "source"))
+    publish_empty_snapshot(repository, CLUSTER, 1)
+    change_bytes = sum(path.stat().st_size for path in tmp_path.rglob("*.changes"))
+    assert run(["repository", "copy", source, target]) == 0
+    assert "15 change files copied" in capsys.readouterr().out
+    for command in ("check", "stats"):
+        assert run(["repository", command, target, "--output", "json"]) == 0
+        result = json.loads(capsys.readouterr().out.splitlines()[-1])
+        assert (result["change_files"], result["bytes_changes"]) == (15, change_bytes)
+    repository.objects.delete(archive.format_name(5))
+    assert run(["repository", "check", source]) == 8
+    assert f"Needed by the archive of cluster {CLUSTER}" in capsys.readouterr().err
+    assert run(["repository", "repair", source, "--from", target]) == 0
