@@ -1304,6 +1304,56 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         where="quiesce_core.repository.keys:open_key_slots",
         changes={"len(slots[name].master_keys)": "-len(slots[name].master_keys)"},
     ),
+    # Change files.
+    Mutant(
+        "change-files-need-no-chain",
+        breaks="a restore mixes the change files of two archives",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k foreign",
+        where="quiesce_core.repository.archive:Archive.check_chain",
+        changes={'later.previous != earlier.digest': 'False'},
+    ),
+    Mutant(
+        "readers-cross-gaps",
+        breaks="a restore after a gap silently lacks its changes",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive.py -k gap",
+        where="quiesce_core.repository.archive:Archive.read_changes",
+        changes={'self.refuse_gap(file.header.span)': 'pass'},
+    ),
+    Mutant(
+        "late-archiver-believes-it-has-written",
+        breaks="an archiver reports changes as archived that no file has",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive.py -k fenced",
+        where="quiesce_core.repository.archive:Archive._write_file",
+        changes={'not self.put_file(ChangeFile(header, data))': 'self.put_file(ChangeFile(header, data)) is None'},
+    ),
+    Mutant(
+        "change-files-keep-the-old-key",
+        breaks="after a rotation, a leaked key opens new changes",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k rotation",
+        where="quiesce_core.repository.archive:Archive.append",
+        changes={'self.repository.reload_rotated_keys()': 'pass'},
+    ),
+    Mutant(
+        "change-files-are-not-locked",
+        breaks="an attacker can delete the archive",
+        kill="pytest tests/unit/quiesce_core/repository/test_locks.py -k change_files",
+        where="quiesce_core.repository.archive:Archive.put_file",
+        changes={'self.lock_file(file.header.number)': 'pass'},
+    ),
+    Mutant(
+        "pruner-looks-before-it-announces",
+        breaks="retention deletes change files under a running restore",
+        kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k announcement",
+        where="quiesce_core.repository.archive_upkeep:prune_archive",
+        changes={'_find_first_pinned_group(archive, now_ms, first_group) < first_group': 'False'},
+    ),
+    Mutant(
+        "window-loses-its-first-snapshot",
+        breaks="the first times of the recovery window cannot be restored",
+        kill="pytest tests/unit/coordinator/retention/test_archives.py -k nearest",
+        where="coordinator.retention.planning:plan_retention",
+        changes={'_keep_window(usable, window_ms, now_ms, reasons)': 'pass'},
+    ),
     # Locks of objects in buckets.
     Mutant(
         "shared-packs-keep-their-old-locks",
