@@ -22,7 +22,7 @@ from quiesce.text import clock_ms, format_time
 from quiesce.v1.change_pb2 import Change
 from quiesce_core.repository import archive_format, markers, storage
 from quiesce_core.repository.archive_format import ArchiveSpan, ChangeFile, ChangeFileHeader, Header
-from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.repository import Repository, list_format_and_key_objects
 from quiesce_core.repository.request_pool import run_ahead
 from quiesce_core.snapshot.containers import MalformedObject
 
@@ -33,6 +33,8 @@ _HEADER_GUESS_BYTES = 2 << 10
 _MAX_WRITER_PAUSE_MS = 600_000
 # Enough for the groups that have no summary yet.
 _MAX_CACHED_HEADERS = 5_000
+# The repositories whose keys this process has locked, each with its own slot at that time.
+_LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
 
 
 class ArchiveEnd(NamedTuple):
@@ -104,8 +106,7 @@ class Archive:
             raise ValueError(f"the changes are not in order after {end.position}, up to {until}")
         self._prepare_append(end)
         if changes:
-            # After a rotation, the old master key may be known to others.
-            self.repository.reload_rotated_keys()
+            self.prepare_keys()
         first = size = 0
         for index, change in enumerate(changes):
             change_bytes = change.ByteSize()
@@ -123,6 +124,18 @@ class Archive:
         """
         self._prepare_append(end)
         return self._write_file(end, [], until, time_ms, reason or "the reason is unknown")
+
+    def prepare_keys(self) -> None:
+        """Call this before changes are written. After a rotation, the old master key may be known to others."""
+        repository = self.repository
+        repository.reload_rotated_keys()
+        if repository.encrypted is None or repository.locking is None:
+            return
+        # The next snapshot locks the keys, too. But the files until then need them.
+        if (slot := (repository.location, repository.encrypted.keyring.slot)) not in _LOCKED_KEY_SLOTS:
+            for name in list_format_and_key_objects(repository):
+                repository.lock_object(name)
+            _LOCKED_KEY_SLOTS.add(slot)
 
     def _prepare_append(self, end: ArchiveEnd) -> None:
         if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and self.find_last_number() != end.number:
@@ -311,12 +324,22 @@ class Archive:
     def read_files(self, numbers: range) -> Generator[ChangeFile]:
         """Yield successive files, forwards or backwards. Raises DamagedObject, also if they do not form a chain."""
         neighbour: ChangeFileHeader | None = None
-        with closing(self.run_for_files(self.read_file, numbers)) as files:
+        with closing(self.run_for_files(self._read_unpruned_file, numbers)) as files:
             for file in files:
                 if neighbour is not None:
                     self.check_chain(*sorted((neighbour, file.header), key=lambda header: header.number))
                 neighbour = file.header
                 yield file
+
+    def _read_unpruned_file(self, number: int) -> ChangeFile:
+        try:
+            return self.read_file(number)
+        except DamagedObject:
+            # A reader without a pin, such as a search in the history, does not hold back retention.
+            if archive_format.get_group(number) >= self.read_first_group():
+                raise
+        target, detail = f"change file {number}", "retention has just deleted it. Try again"
+        raise ChangesNotArchived(repository=self.repository.location, target=target, detail=detail)
 
     def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:
         """Raise DamagedObject unless a file was written after the other one."""

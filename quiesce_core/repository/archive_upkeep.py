@@ -231,7 +231,7 @@ def _read_files_from(archive: Archive, groups: list[int], next_number: int) -> I
 
 def _prepare_target(source: Archive, target: Archive, end: ArchiveEnd | None, header: ChangeFileHeader) -> None:
     """Check that the target can get the file with this header."""
-    target.repository.reload_rotated_keys()
+    target.prepare_keys()
     if end is None:
         return
     if header.number == end.number + 1 and end.digest and header.previous not in ("", end.digest):
@@ -262,7 +262,7 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
     writes its pin and then reads the beginning. So a reader fails before it has done any work, or is not disturbed.
     """
     first_group = min(first_group, _find_first_pinned_group(archive, now_ms, first_group))
-    groups = [group for group in archive.list_groups() if group < first_group]
+    groups = [group for group in archive.list_groups() if group < first_group and archive.list_files(group)]
     if not groups:
         return 0
     objects = archive.repository.objects

@@ -239,8 +239,8 @@ class DirectoryStore:
         """Return nothing: a directory has no archive classes."""
         return set()
 
-    def _walk_files(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
-        """Yield the names and states of all files below a folder."""
+    def _walk_files(self, folder: str, suffix: str = "") -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the names and states of the files below a folder whose names end with `suffix`."""
         with (
             contextlib.suppress(FileNotFoundError),
             self._open_nofollow(self._split_name(folder)) as descriptor,
@@ -251,9 +251,10 @@ class DirectoryStore:
                 if not entry.is_dir(follow_symlinks=False):
                     # The file may have been removed since it was listed.
                     with contextlib.suppress(FileNotFoundError):
-                        yield name, entry.stat(follow_symlinks=False)
+                        if name.endswith(suffix):
+                            yield name, entry.stat(follow_symlinks=False)
                 elif name.count("/") < _MAX_FOLDER_DEPTH and _NAME_COMPONENT.fullmatch(entry.name):
-                    yield from self._walk_files(name)
+                    yield from self._walk_files(name, suffix)
 
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist."""
@@ -299,13 +300,9 @@ class DirectoryStore:
     def remove_stale_temp_files(self, now_s: float) -> None:
         """Remove the temporary files of dead writers. Files younger than a day stay."""
         with self._translate_read_errors("parts"):
-            for name, file_stat in self._walk_files(""):
+            for name, file_stat in self._walk_files("", _TEMP_SUFFIX):
                 file_name = name.rpartition("/")[2]
-                if (
-                    file_name.startswith(".")
-                    and file_name.endswith(_TEMP_SUFFIX)
-                    and file_stat.st_mtime < now_s - TEMP_FILE_GRACE_S
-                ):
+                if file_name.startswith(".") and file_stat.st_mtime < now_s - TEMP_FILE_GRACE_S:
                     (self.root / name).unlink(missing_ok=True)
 
     @contextlib.contextmanager
