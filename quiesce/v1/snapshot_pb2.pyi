@@ -116,7 +116,7 @@ class RepositoryStatus(_message.Message):
     error_reason: _builtins.str
     """Why the repository is refused: the reason and the fields of the error. Empty: it can be used."""
     stored_bytes: _builtins.int
-    """The size of all snapshots in the storage. Missing without `measure`, or if the listing fails or takes over 10 s."""
+    """The size of all snapshots and change files. Missing without `measure`, or if the listing fails or takes over 10 s."""
     address_with_profile: _builtins.str
     """`address` with the profile whose credentials the coordinator uses, if it has one."""
     @_builtins.property

@@ -1331,7 +1331,7 @@ self._seen_list_number = read_newest_garbage_list(repository.objects).number + 1
         breaks="after a rotation, a leaked key opens new changes",
         kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k rotation",
         where="quiesce_core.repository.archive:Archive.append",
-        changes={"self.repository.reload_rotated_keys()": "pass"},
+        changes={"self.prepare_keys()": "pass"},
     ),
     Mutant(
         "change-files-are-not-locked",

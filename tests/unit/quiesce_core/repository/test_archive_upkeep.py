@@ -200,6 +200,14 @@ def test_pruning_at_each_step_of_a_reader_does_not_disturb_it(tmp_path: Path) ->
     assert prune_archive(archive, 3, clock_ms()) == 8, "the pin of a user keeps no changes"
 
 
+def test_a_reader_without_a_pin_does_not_take_pruning_for_damage(tmp_path: Path) -> None:
+    archive = fill(create(tmp_path))
+    numbers = archive.find_files(ORIGIN)
+    prune_archive(archive, 1, clock_ms())
+    with pytest.raises(ChangesNotArchived, match="retention has just deleted it"):
+        list(archive.read_files(numbers))
+
+
 def test_a_reader_that_comes_during_the_announcement_is_not_disturbed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,7 @@ from quiesce_core.repository.archive_outline import describe_archive, summarize_
 from quiesce_core.repository.archive_upkeep import copy_archive
 from quiesce_core.repository.copying import copy_snapshot
 from quiesce_core.repository.garbage import collect_garbage
-from quiesce_core.repository.keys import create_repository, generate_key
+from quiesce_core.repository.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, publish_snapshot
@@ -129,6 +129,8 @@ def test_change_files_and_their_copies_survive_an_attack(s3: S3Server, address: 
     for number in (4, 5):
         repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
     Archive(repository, "c1").lock_file(4)
+    if repository.encrypted:
+        rotate_keys(repository.encrypted, repository.id, {"cluster": key}, clock_ms())
     summarize_full_groups(write_archive(repository, "c1", changes[9:]))
     before = a_moment()
     attack(s3, address)
