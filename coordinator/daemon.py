@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import secrets
 import signal
 import socket
@@ -93,6 +94,8 @@ READY_POLL_S = 0.1
 DIVERGENCE_POLL_S = 10.0
 # A service name that exists for health checks only.
 VERIFICATION_SERVICE = "quiesce.verification"
+# The lock of the directory lasts as long as the process, which may serve several lives of the cluster.
+_open_scratch_directory = functools.cache(ScratchDirectory)
 
 
 def read_clocks() -> ClockReading:
@@ -109,7 +112,7 @@ def make_drills(
     config: CoordinatorConfig, client: AsyncClient, repositories: Repositories, check_leads: Callable[[], None]
 ) -> RestoreDrills:
     """Return the drills of this coordinator."""
-    scratch, stall_ms = ScratchDirectory(config.drill_directory), config.timeouts.stall_ms
+    scratch, stall_ms = _open_scratch_directory(config.drill_directory), config.timeouts.stall_ms
     return RestoreDrills(
         client=client,
         repositories=repositories,
@@ -289,7 +292,8 @@ async def _serve_cluster(
         )
         repositories.on_accepted = copier.reset_backoff
         missing = MissingSnapshotMonitor(client, known_repositories, clock_ms)
-        jobs.on_ended += [missing.wake, archive.refresh_window]
+        jobs.on_ended.append(missing.wake)
+        jobs.on_ended.append(archive.refresh_window)
 
         def wake_after_backup() -> None:
             pruner.wake()
@@ -312,6 +316,7 @@ async def _serve_cluster(
             connect=_connect_to_restore_targets,
             idle_s=config.timeouts.stall_ms / 1000,
         )
+        snapshots.on_deleted = archive.refresh_window
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(snapshots, server.grpc)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(
             SnapshotRecordsService(

@@ -35,7 +35,7 @@ from coordinator.schedule.scheduler import PolicyStore, Scheduler, run_periodica
 from coordinator.state.leadership import Leadership
 from coordinator.transfer.process import Spool
 from quiesce.client import AsyncClient
-from quiesce.errors import ArchiverFailed, ContinuousPolicyExists, LevelTooLow, QuiesceError
+from quiesce.errors import ArchiverFailed, ChangeLogOff, ContinuousPolicyExists, LevelTooLow, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.change_pb2 import ChangeLogStatus
@@ -46,7 +46,7 @@ log = structlog.get_logger("archive")
 
 # A coordinator that does not lead may have changed the policy.
 CHECK_INTERVAL_S = 5.0
-_RETRY_S = 1.0
+_RETRY_S = 2.0
 # The state is written after each change, and after this time. So a late write of an earlier leader does not stay.
 _MAX_PUBLISH_PAUSE_S = 60.0
 # The pause before an archiver is started again. It doubles as long as no archiver writes a file.
@@ -372,11 +372,13 @@ class _ArchiverRunner:
         async def publish_state() -> float:
             self._leadership.check_is_leader()
             state = self.state
-            await self._states.store_state(state)
             if state.progress is not None and state.progress.position != self._reported:
-                await self._client.admin.report_archived(WatchToken(state.cluster_id, state.progress.position))
+                # The next archiver turns the change log on again. Until then, its error must be stored.
+                with contextlib.suppress(ChangeLogOff):
+                    await self._client.admin.report_archived(WatchToken(state.cluster_id, state.progress.position))
                 self._reported = state.progress.position
                 hit_failpoint("archive.reported")
+            await self._states.store_state(state)
             return _MAX_PUBLISH_PAUSE_S
 
         await self._state_changed.wait()

@@ -91,6 +91,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self._histories = histories
         # The number of restores that run.
         self.running_restores = 0
+        # Called after a request to delete a snapshot.
+        self.on_deleted: Callable[[], None] = lambda: None
         self._threads = pruner.threads
         self._locate = locate
         self._clock = clock
@@ -291,6 +293,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 raise
             require_right(RIGHT_PURGE)
             existed = await self._threads.run_with_repository(location, delete_unchecked)
+        self.on_deleted()
         if not existed:
             if not any(summary.id == request.snapshot_id for summary in self._missing.list_missing(location, ())):
                 raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=location)

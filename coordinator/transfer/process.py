@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -74,6 +75,10 @@ class Spool:
             self._active_transfers -= 1
             self._used_bytes -= transfer_directory.size_bytes
             shutil.rmtree(directory, ignore_errors=True)
+            if not self._active_transfers and self._lock is not None:
+                # After a salvage or a restore of its cluster, this process uses the directory with a new object.
+                os.close(self._lock)
+                self._lock = None
 
     def reserve_bytes(self, size: int) -> None:
         """Add to the total size. Raises TransferRefused if it exceeds the limit."""

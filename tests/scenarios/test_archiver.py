@@ -1,4 +1,4 @@
-"""Continuous backup in real coordinators: on and off, takeover, a repository that is away, a salvage, a restore."""
+"""Continuous backup in real coordinators: on and off, a repository that is away, a salvage, an old disk."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from tests.scenarios.people import DATABASE, make_database, person, write_people
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
-@pytest.fixture
-def archived(tmp_path: Path) -> Iterator[Cluster]:
-    """One node with a small change log, and two coordinators."""
+@pytest.fixture(params=[1])
+def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """One node with a small change log, and so many coordinators."""
     options = STABLE_LEADER | {"change-log-limit": "1MiB"}
-    with Cluster(tmp_path, size=1, coordinators=2, metrics=True, node_options=options) as cluster:
+    with Cluster(tmp_path, size=1, coordinators=request.param, metrics=True, node_options=options) as cluster:
         with cluster.client() as client:
             make_database(client, 100)
         yield cluster
@@ -55,6 +55,7 @@ def is_change_log_on(client: Client) -> bool:
     return client.admin.status(client.admin.members().members[0].address).change_log.enabled
 
 
+@pytest.mark.parametrize("archived", [2], indirect=True)
 def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
     cluster = archived
     with cluster.client() as client, connect_policies(cluster) as policies:
@@ -136,6 +137,8 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
 def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> None:
     cluster = archived
     turn_on(cluster)
+    drill = ("drills", "run", "--policy", CONTINUOUS_POLICY, "--coordinator", cluster.coordinator_address)
+    assert not quiesce(*drill, timeout_s=200).code
     old_id = wait_for_report(cluster, bool, "a report").cluster_id
     node = cluster.nodes[1]
     node.stop()
@@ -148,6 +151,8 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
         write_people(client, 10)
     assert len(wait_until_restorable(cluster).periods) == 1
     check_archive(cluster)
+    answer = quiesce(*drill, timeout_s=200)
+    assert not answer.code, answer.error
 
 
 def test_cluster_from_an_old_copy_of_its_disk_does_not_continue_the_archive(archived: Cluster) -> None:

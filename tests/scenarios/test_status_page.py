@@ -18,6 +18,7 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 from quiesce.errors import UserExists
 from quiesce.text import format_size
 from tests.paths import program
+from tests.scenarios.archiving import turn_on_in_production, wait_for_site_archive
 from tests.scenarios.cli import quiesce
 from tests.scenarios.daemon import Daemon, until
 from tests.scenarios.production import NAME, POLICY, Production, open_empty_site
@@ -174,6 +175,36 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     lose_repository(page, site)
     lose_daemons(page, site)
     assert page.evaluate("[...shownControls].filter((kind) => !usedControls.has(kind))") == []
+
+
+def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page: Page) -> None:
+    turn_on_in_production(site)
+    site.run("policies", "update", POLICY, "--no-continuous")
+    with site.connect_application() as client:
+        until(lambda: not client.admin.status(f"{site.subnet}.1:7101").change_log.enabled, 60, "the log is off")
+        turn_on_in_production(site)
+        client.command("orders", "DELETE FROM Person WHERE number < 5")
+    wait_for_site_archive(site)
+    log_in(page)
+    expect(get_headline(page)).to_contain_text("Yes, to any second from")
+    timeline = page.get_by_role("region", name="Time line")
+    line = timeline.locator(".line")
+    for name, count in {"range": 2, "gap": 1, "snapshot": 2, "bar": 1}.items():
+        expect(line.locator(f".{name}")).to_have_count(count)
+    expect(timeline).to_contain_text("continuous backup was off")
+    timeline.get_by_label("Day").check()
+    line.hover()
+    take_screenshot(page, site, "timeline")
+    paste_into_shell(page, site, page.locator(".next"))
+    assert list((site.operator / "restored").glob("node-*"))
+
+    people = page.get_by_role("row", name=re.compile("^Person")).last.locator(".number")
+    line.click(position={"x": 1, "y": 40})
+    expect(page.get_by_text("Log position")).to_be_visible()
+    expect(people).to_have_text("20")
+    page.go_back()
+    line.press("Enter")
+    expect(people).to_have_text("15")
 
 
 def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Production, page: Page) -> None:
