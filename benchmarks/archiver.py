@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 
 from benchmarks.memory_use import read_peak_bytes
-from benchmarks.recovery import MEMORY_GOAL_MIB, Site, open_site
+from benchmarks.recovery import DATABASE, MEMORY_GOAL_MIB, Site, open_site
 from benchmarks.report import rows_table, write_json
 from quiesce import Policies
 from quiesce.records import create
@@ -24,7 +24,6 @@ from quiesce.records.changes import ChangePosition
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.scenarios.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_until_restorable
 from tests.scenarios.daemon import until
-from tests.scenarios.people import DATABASE, make_database, person
 
 LOAD_S = float(os.environ.get("LOAD_S", "60"))
 IDLE_S = float(os.environ.get("IDLE_S", "300"))
@@ -32,6 +31,7 @@ BACKLOG_MIB = int(os.environ.get("BACKLOG_MIB", "600"))
 WRITERS = 16
 LAG_GOAL_S, IDLE_REQUESTS_GOAL = 3.0, 200
 _POLL_S = 0.02
+_CLASS = "Event"
 
 
 def measure_lags(site: Site) -> list[float]:
@@ -45,7 +45,7 @@ def measure_lags(site: Site) -> list[float]:
         def write() -> list[tuple[int, float]]:
             answers = []
             while time.monotonic() < deadline_s:
-                written = client.write(DATABASE, [create(person(0, filler="x" * 250), class_name="Person")])
+                written = client.write(DATABASE, [create({"text": "x" * 280}, class_name=_CLASS)])
                 answers.append((written.log_index, time.monotonic()))
             return answers
 
@@ -68,7 +68,7 @@ def measure_lags(site: Site) -> list[float]:
 
 def catch_up(site: Site) -> float:
     """Let the archiver catch up with more changes than fit into its memory. Return its rate in MiB per second."""
-    batch = [create(person(number, filler=os.urandom(500).hex()), class_name="Person") for number in range(1000)]
+    batch = [create({"text": os.urandom(500).hex()}, class_name=_CLASS) for _ in range(1000)]
     cluster = site.cluster
     with cluster.client() as client, Policies(cluster.coordinator_address, **get_daemon_credentials()) as policies:
         policies.pause(CONTINUOUS_POLICY)
@@ -93,7 +93,7 @@ def run(directory: Path) -> None:
     """Measure, and compare with the goals."""
     with open_site(directory, 1_000) as site:
         with site.cluster.client() as client:
-            make_database(client)
+            client.create_class(DATABASE, _CLASS)
         turn_on(site.cluster)
         lags_s = measure_lags(site)
         peak_bytes = read_peak_bytes(find_archiver(site.cluster.coordinator) or 0)

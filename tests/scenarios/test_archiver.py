@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 from collections.abc import Iterator
@@ -28,9 +29,10 @@ from tests.scenarios.cli import quiesce
 from tests.scenarios.cluster import STABLE_LEADER, Cluster
 from tests.scenarios.daemon import until
 from tests.scenarios.metrics import scrape, value
-from tests.scenarios.people import DATABASE, make_database, person, write_people
+from tests.scenarios.people import DATABASE, make_database, person
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+_NUMBERS = itertools.count(1_000)
 
 
 @pytest.fixture(params=[1])
@@ -45,6 +47,10 @@ def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster
 
 def connect_policies(cluster: Cluster) -> Policies:
     return Policies(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials())
+
+
+def write_person(client: Client, filler: str = "") -> None:
+    client.write(DATABASE, [create(person(next(_NUMBERS), filler=filler), class_name="Person")])
 
 
 def list_kinds(report: HealthReport) -> set[str]:
@@ -67,7 +73,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         other.ClearField("databases")
         with pytest.raises(ContinuousPolicyExists):
             policies.create(other)
-        write_people(client, 10)
+        write_person(client)
         status = wait_until_restorable(cluster)
         assert (status.lag_ms, sum(status.histograms[0].counts)) == (0, 1)
         [archiver] = filter(None, map(find_archiver, cluster.coordinators))
@@ -80,7 +86,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         # benbjohnson/litestream#781: a paused archive was not reported.
         policies.pause(CONTINUOUS_POLICY)
         until(lambda: not any(map(find_archiver, cluster.coordinators)), 60, "the archiver ends")
-        write_people(client, 10)
+        write_person(client)
         report = wait_for_report(cluster, lambda report: report.archive.lag_ms, "a lag")
         assert any("no changes are archived" in condition.summary for condition in report.conditions)
         policies.resume(CONTINUOUS_POLICY)
@@ -92,7 +98,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         assert not any(map(find_archiver, cluster.coordinators))
         with pytest.raises(ChangeLogOff):
             next(client.watch(DATABASE))
-        write_people(client, 10)
+        write_person(client)
         policies.update(CONTINUOUS_POLICY, PolicySpec(continuous_ms=60_000), ["continuous_ms"])
         assert is_change_log_on(client)
         status = wait_until_restorable(cluster)
@@ -109,11 +115,11 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
     turn_on(cluster)
     hidden = cluster.repository.rename(cluster.directory / "hidden")
     with cluster.client() as client:
-        write_people(client, 1)
+        write_person(client)
         report = wait_for_report(cluster, lambda report: "archive-behind" in list_kinds(report), "an alarm")
         reported = ChangePosition.from_message(report.archive.archived)
         for _ in range(20):
-            client.write(DATABASE, [create(person(0, filler="x" * 100_000), class_name="Person")])
+            write_person(client, "x" * 100_000)
 
         def is_trimmed() -> bool:
             change_log = client.admin.status(cluster.members[1]).change_log
@@ -125,7 +131,7 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
         hidden.rename(cluster.repository)
         status = wait_until_restorable(cluster)
         assert ["limit" in period.gap for period in status.periods] == [False, True, False]
-        write_people(client, 10)
+        write_person(client)
     assert "archive-gap" in list_kinds(wait_for_report(cluster, bool, "a report"))
     assert (
         "Gap: "
@@ -142,13 +148,19 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
     old_id = wait_for_report(cluster, bool, "a report").cluster_id
     node = cluster.nodes[1]
     node.stop()
-    answer = quiesce("salvage", "--data", str(cluster.data(1)), "--yes")
+    answer = quiesce(
+        "salvage",
+        str(cluster.data(1).rename(cluster.directory / "old")),
+        f"--data={cluster.data(1)}",
+        "--yes",
+        timeout_s=200,
+    )
     assert answer.code == 0, answer.error
     del node.arguments[(first := node.arguments.index("--cluster-id")) : first + 4]
     node.start()
     wait_for_report(cluster, lambda report: report.cluster_id != old_id and report.archive.periods, "a new window")
     with cluster.client() as client:
-        write_people(client, 10)
+        write_person(client)
     assert len(wait_until_restorable(cluster).periods) == 1
     check_archive(cluster)
     answer = quiesce(*drill, timeout_s=200)
@@ -162,7 +174,7 @@ def test_cluster_from_an_old_copy_of_its_disk_does_not_continue_the_archive(arch
     old_copy = shutil.copytree(cluster.data(1), cluster.directory / "old-copy")
     cluster.start()
     with cluster.client() as client:
-        write_people(client, 10)
+        write_person(client)
     wait_until_restorable(cluster)
     cluster.kill()
     files = sorted((cluster.repository / "changes").rglob("*.changes"))
