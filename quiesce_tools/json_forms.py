@@ -131,7 +131,8 @@ def archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
     """Return the lag, the recovery window and the gaps of continuous backup in their JSON form."""
     return {
         **fields_to_json(archive, "policy", "repository", "lag_ms"),
-        "position": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,
+        "archived": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,
+        "restorable": str(ChangePosition.from_message(archive.restorable)) if archive.HasField("restorable") else None,
         "window": [fields_to_json(period, "start_ms", "end_ms") for period in archive.periods if not period.gap],
         "gaps": [
             fields_to_json(period, "start_ms", "end_ms") | {"reason": period.gap}

@@ -56,7 +56,7 @@ class Histogram(msgspec.Struct, frozen=True):
 
 
 class WindowState(msgspec.Struct, frozen=True):
-    """The recovery window. `ArchiveStatus` in health.proto describes the first three fields.
+    """The recovery window. `ArchiveStatus` in health.proto describes the first four fields.
 
     Args:
         needs_snapshot: no snapshot is in the unbroken end of the archive, so new changes cannot be restored.
@@ -66,6 +66,7 @@ class WindowState(msgspec.Struct, frozen=True):
     periods: list[Period]
     snapshots_ms: list[int]
     histograms: list[Histogram]
+    restorable: ChangePosition | None
     needs_snapshot: bool
     new_gap: Period | None
 
@@ -132,6 +133,8 @@ class ArchiveState(msgspec.Struct, frozen=True):
             lag_ms=0 if is_complete else self.compute_delay_ms(now_ms),
         )
         if (window := self.window) is not None:
+            if window.restorable is not None:
+                status.restorable.CopyFrom(window.restorable.to_message())
             status.snapshots_ms.extend(window.snapshots_ms)
             for period in window.periods:
                 status.periods.add(**msgspec.structs.asdict(period))

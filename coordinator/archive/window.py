@@ -73,6 +73,7 @@ class WindowTracker:
             periods=sorted(periods, key=lambda period: (period.start_ms, period.end_ms))[-_MAX_PERIODS:],
             snapshots_ms=[base.log_position.time_ms for base in self._bases[-_MAX_SNAPSHOTS:]],
             histograms=[self._build_histogram(*scale) for scale in self._counts],
+            restorable=ranges[-1].end if ranges else None,
             needs_snapshot=not later_snapshots,
             new_gap=_to_period(gaps[-1]) if has_new_gap else None,
         )

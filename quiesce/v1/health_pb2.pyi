@@ -138,6 +138,7 @@ class ArchiveStatus(_message.Message):
     PERIODS_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_MS_FIELD_NUMBER: _builtins.int
     HISTOGRAMS_FIELD_NUMBER: _builtins.int
+    RESTORABLE_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
@@ -158,6 +159,10 @@ class ArchiveStatus(_message.Message):
     def histograms(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangeHistogram]:
         """The changes of the last hour, of the last day, and of the whole archive."""
 
+    @_builtins.property
+    def restorable(self) -> _change_pb2.ChangePosition:
+        """The end of the recovery window. It is before `archived` while the changes lack a snapshot. Not set: there is none."""
+
     def __init__(
         self,
         *,
@@ -168,10 +173,11 @@ class ArchiveStatus(_message.Message):
         periods: _abc.Iterable[Global___ArchivePeriod] | None = ...,
         snapshots_ms: _abc.Iterable[_builtins.int] | None = ...,
         histograms: _abc.Iterable[Global___ChangeHistogram] | None = ...,
+        restorable: _change_pb2.ChangePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "restorable", b"restorable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

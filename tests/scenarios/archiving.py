@@ -68,9 +68,7 @@ def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
     last_change = max(ChangePosition.from_message(status.change_log.last) for status in statuses)
 
     def is_restorable(report: HealthReport) -> bool:
-        archive = report.archive
-        is_open = bool(archive.periods) and not archive.periods[-1].gap
-        return is_open and ChangePosition.from_message(archive.archived) >= last_change
+        return ChangePosition.from_message(report.archive.restorable) >= last_change
 
     return wait_for_report(cluster, is_restorable, f"position {last_change} can be restored").archive
 
@@ -86,9 +84,10 @@ def wait_for_site_archive(site: Production) -> None:
 
     def is_complete() -> bool:
         archive = site.read_status()["archive"]
-        if not archive or archive["lag_ms"] or not archive["window"]:
-            return False
-        return all(gap["end_ms"] <= archive["window"][-1]["end_ms"] for gap in archive["gaps"])
+        return (
+            bool(archive and archive["restorable"] == archive["archived"] and archive["window"])
+            and not archive["lag_ms"]
+        )
 
     until(is_complete, _WAIT_S, "the recovery window has all changes", every_s=0.5)
 

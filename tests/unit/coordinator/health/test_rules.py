@@ -95,7 +95,7 @@ def test_new_backups_do_not_hide_a_copy_that_hangs(copied_hours_ago: int, is_beh
 
 def make_archive(delay_ms: int = 0, error: str = "", **window: Any) -> dict[str, Any]:
     """Return the facts of a policy with continuous backup."""
-    state = WindowState([], [], [], **{"needs_snapshot": False, "new_gap": None} | window)
+    state = WindowState([], [], [], None, **{"needs_snapshot": False, "new_gap": None} | window)
     progress = ArchiveProgress(ChangePosition(5), NOW_MS - delay_ms, state)
     return {"policies": [make_policy(continuous_ms=DAY_MS)], "archive": ArchiveState("c", "r", 1, progress, error)}
 
