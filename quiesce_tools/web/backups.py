@@ -16,7 +16,7 @@ from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATU
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.backup_pb2 import Job
-from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -79,17 +79,17 @@ class SnapshotInventory:
         command = ["quiesce", "restore", snapshot.id, "--repository", address, "--data", "restored"]
         return shlex.join(command) if address and not snapshot.damage else ""
 
-    def timeline_to_json(self, archive: ArchiveStatus, lineage: Lineage | None) -> dict[str, Any]:
-        """Return the time line of an archive as JSON. With `lineage`, it has the command that restores its end."""
-        status, command = self.repositories.get(archive.repository), []
-        if lineage is not None and status is not None and status.name in self.snapshots:
-            command = ["quiesce", "restore", "--at", "end", "--cluster-id", lineage.cluster_id]
-            command += ["--repository", status.address_with_profile, "--data", "restored"]
-        return archive_to_json(archive) | {
-            "snapshots_ms": list(archive.snapshots_ms),
-            "histograms": [fields_to_json(counts, "start_ms", "step_ms", "counts") for counts in archive.histograms],
-            "restore_command": shlex.join(command),
-        }
+    def format_end_restore_command(self, repository: str, lineage: Lineage | None) -> str:
+        """Return the command that restores the end of a cluster's archive. Empty: the repository cannot be read."""
+        if lineage is None or repository not in self.snapshots:
+            return ""
+        options = [
+            "--cluster-id",
+            lineage.cluster_id,
+            "--repository",
+            self.repositories[repository].address_with_profile,
+        ]
+        return shlex.join(["quiesce", "restore", "--at", "end", *options, "--data", "restored"])
 
     def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
@@ -144,10 +144,8 @@ class BackupReader:
         snapshots = inventory.select_by_history(lineage)
         newest = find_newest_snapshot(snapshots)
         archive = (await fetch_report()).archive if any(policy.spec.continuous_ms for policy in policies) else None
-        window = [period for period in archive.periods if not period.gap] if archive else []
-        if newest is None or (window and window[-1].end_ms < newest.log_position.time_ms):
-            # The archive has stopped, or is about to reach the snapshot.
-            window = []
+        window = _find_current_window(archive, newest) if archive and newest else None
+        end_command = inventory.format_end_restore_command(archive.repository, lineage) if archive and window else ""
         calendar_start_ms = now_ms - CALENDAR_DAYS * DAY_MS
         offered = [
             snapshot
@@ -176,8 +174,8 @@ class BackupReader:
             }
 
         return {
-            "answer": build_restore_headline(snapshots, inventory.repository_errors, window[-1] if window else None),
-            "archive": archive and inventory.timeline_to_json(archive, lineage if window else None),
+            "answer": build_restore_headline(snapshots, inventory.repository_errors, window),
+            "archive": _timeline_to_json(archive) | {"restore_command": end_command} if archive else None,
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [
@@ -301,6 +299,19 @@ class BackupReader:
 def _list_repository_names(policy: Policy) -> list[str]:
     """Return the repository of a policy, and then those of its copies."""
     return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]
+
+
+def _find_current_window(archive: ArchiveStatus, newest: SnapshotSummary) -> ArchivePeriod | None:
+    """Return the newest part of the recovery window, unless a snapshot is newer than its end."""
+    last = next((period for period in reversed(archive.periods) if not period.gap), None)
+    return last if last is not None and last.end_ms >= newest.log_position.time_ms else None
+
+
+def _timeline_to_json(archive: ArchiveStatus) -> dict[str, Any]:
+    return archive_to_json(archive) | {
+        "snapshots_ms": list(archive.snapshots_ms),
+        "histograms": [fields_to_json(histogram, "start_ms", "step_ms", "counts") for histogram in archive.histograms],
+    }
 
 
 def _policy_to_json(policy: Policy) -> dict[str, Any]:

@@ -8,7 +8,7 @@ const KEY_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 // An arrow key moves the cursor by this part of the line.
 const KEY_STEP_SHARE = 0.01;
 
-/** The time that can be restored, and is nearest to a time. The end itself is known only by its position. */
+/** The time that can be restored, and is nearest to a time. Later changes may have the last time of a range, too. */
 function findRestorable(ranges, unixMs) {
   const candidates = ranges.map(({ start_ms, end_ms }) => Math.max(start_ms, Math.min(unixMs, end_ms - 1)));
   return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
@@ -37,9 +37,11 @@ export function ArchiveTimeline({ archive }) {
   const highest = Math.max(...bars.map(({ count }) => count));
   const selectedMs = findRestorable(ranges, cursorMs ?? endMs);
   const selectedCount = counts[Math.floor((selectedMs - start_ms) / step_ms)] ?? 0;
-  const buildLink = (unixMs) =>
-    `#/data/${encodeURIComponent(`@at:${new Date(unixMs).toISOString()}@${archive.repository}`)}`;
 
+  function buildLink(unixMs) {
+    const target = unixMs >= ranges.at(-1).end_ms - 1 ? "end" : new Date(unixMs).toISOString();
+    return `#/data/${encodeURIComponent(`@at:${target}@${archive.repository}`)}`;
+  }
   function getPointerTime(event) {
     const box = event.currentTarget.getBoundingClientRect();
     return Math.round(startMs + (lengthMs * (event.clientX - box.left)) / box.width);
@@ -59,7 +61,7 @@ export function ArchiveTimeline({ archive }) {
     <h2>Continuous backup<small>policy ${archive.policy}, lag ${formatDuration(archive.lag_ms)}</small></h2>
     <fieldset><legend class="visually-hidden">Period</legend>
       ${histograms.map((_, index) => html`<label><input type="radio" name="scale" checked=${index === scale}
-        onChange=${() => setChosenScale(index)} /> ${SCALES[index]}</label>`)}</fieldset>
+        onChange=${() => { setChosenScale(index); setCursorMs(); }} /> ${SCALES[index]}</label>`)}</fieldset>
     <a class="line" href=${buildLink(selectedMs)} onClick=${openPointerTime} onKeyDown=${moveCursor}
       onPointerMove=${(event) => setCursorMs(getPointerTime(event))}
       aria-label=${`Open the data of ${formatDayAndTime(selectedMs, true)}. The arrow keys choose another time.`}>

@@ -8,7 +8,9 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from quiesce.errors import InvalidRequest, QuiesceError, RepositoryStalled
+from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.node_pb2 import CheckpointPosition
+from quiesce.v1.policy_pb2 import Policy, PolicySpec
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.snapshot.history import Lineage
 from quiesce_tools.web.backups import BackupReader
@@ -29,10 +31,17 @@ async def read_overview(
     repositories: list[RepositoryStatus] | QuiesceError,
     snapshots: dict[str, list[SnapshotSummary]],
     lineage: Lineage | None = None,
+    archive: ArchiveStatus | None = None,
 ) -> dict[str, Any]:
-    """Return the overview for a coordinator that has these repositories, and no policies and jobs."""
+    """Return the overview for a coordinator that has these repositories, no jobs, and a policy only with `archive`."""
 
-    async def list_nothing(**_: object) -> list[object]:
+    async def list_policies() -> list[Policy]:
+        return [Policy(spec=PolicySpec(name="p", continuous_ms=1))] if archive else []
+
+    async def fetch_report() -> HealthReport:
+        return HealthReport(archive=archive)
+
+    async def list_nothing(*_arguments: object, **_: object) -> list[object]:
         return []
 
     async def list_repositories(**_: object) -> list[RepositoryStatus]:
@@ -46,10 +55,10 @@ async def read_overview(
     reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
     vars(reader).update(
         _backups=SimpleNamespace(list=list_nothing),
-        _policies=SimpleNamespace(list=list_nothing),
+        _policies=SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
         _snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
     )
-    return await reader.read_overview(lineage, ZoneInfo("UTC"), list_nothing)
+    return await reader.read_overview(lineage, ZoneInfo("UTC"), fetch_report)
 
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:
@@ -75,3 +84,13 @@ async def test_repository_that_hangs_is_not_asked_again() -> None:
 async def test_no_command_is_offered_without_the_address() -> None:
     overview = await read_overview(InvalidRequest(detail="no such method"), {"default": [make_snapshot(5)]})
     assert (overview["newest"], overview["restore_commands"]) == ("s5", {"s5": ""})
+
+
+async def test_end_of_the_archive_is_offered_unless_a_snapshot_is_newer() -> None:
+    snapshot, lineage = make_snapshot(5, "c"), Lineage("c", "shop")
+    for later_ms, is_offered in ((1, True), (-1, False)):
+        period = ArchivePeriod(start_ms=1, end_ms=snapshot.log_position.time_ms + later_ms)
+        archive = ArchiveStatus(repository="default", periods=[period])
+        overview = await read_overview(REPOSITORIES, {"default": [snapshot], "offsite": []}, lineage, archive)
+        assert ("--at end --cluster-id c" in overview["archive"]["restore_command"]) is is_offered
+        assert (period.end_ms in overview["answer"].parts) is is_offered
