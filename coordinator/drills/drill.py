@@ -2,6 +2,9 @@
 
 `RunningDrill.run` performs the steps in order. It always ends, and it always removes the temporary cluster. A snapshot
 is verified only if every step has succeeded, including the record of the result beside the snapshot.
+
+With continuous backup, two steps follow that test the archive. If they fail, the drill fails, but the snapshot stays
+verified: it restores by itself.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import msgspec
 import structlog
 
 from coordinator.backup.model import ClockReading, JobFailure
+from coordinator.drills.archive_proof import ProofTask
 from coordinator.drills.assertions import DrillAssertion
 from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, TemporaryCluster
 from coordinator.repositories.access import Repositories
@@ -31,11 +35,14 @@ from quiesce.errors import (
     QuiesceError,
 )
 from quiesce.limits import ASSERTION_S
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import drill_pb2
 from quiesce.v1.drill_pb2 import DrillPart, DrillProgress, DrillReport
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.repository.summary import DrillError, DrillRecord
+from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
 log = structlog.get_logger("drill")
 Result = TypeVar("Result")
@@ -62,12 +69,17 @@ class DrillStep(StrEnum):
     CHECK = "check"
     # Write the result beside the snapshot.
     RECORD = "record"
+    # Only with continuous backup: compare the snapshot with the one before it and the changes between them.
+    PROVE = "prove"
+    # Only with continuous backup: restore the end of the archive into a new node, unless it is this snapshot.
+    REPLAY = "replay"
     # Remove the node and its files.
     CLEAN = "clean"
     DONE = "done"
 
 
-# Once the result is decided, an interruption comes too late: the remaining steps are short.
+ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
+# These steps are short, and follow a result that is decided. An interruption comes too late for them.
 _UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
 
 
@@ -110,6 +122,10 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     index_entries: int = 0
     links: int = 0
     dangling_links: int = 0
+    # The snapshot whose changes have given this one. Empty: there was nothing to prove.
+    proven_from: str = ""
+    # The encoded `ResolvedTarget` of the archive's end, after it was restored.
+    restored_end: bytes = b""
     failure: JobFailure | None = None
     # The coordinator that runs the drill, and the time of its last update.
     owner: str = ""
@@ -146,11 +162,11 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DrillTimeouts(msgspec.Struct, frozen=True):
-    """Time limit of each step in milliseconds. RESTORE and CHECK may take any time while they make progress."""
+    """Time limit of each step in milliseconds. Steps without one may take any time while they make progress."""
 
     choose_ms: int = 30_000
     start_ms: int = 60_000
-    # Maximum time without progress, for RESTORE and CHECK.
+    # Maximum time without progress, for RESTORE, CHECK and the ARCHIVE_STEPS.
     stall_ms: int = 120_000
     count_ms: int = 60_000
     # For each assertion.
@@ -227,9 +243,11 @@ class RunningDrill:
         """Perform all steps. The temporary cluster is removed even if this call is cancelled."""
         outcome, error = DrillOutcome.VERIFIED, None
         try:
-            await self._restore_and_check()
+            has_archive = await self._restore_and_check()
             # A verification counts only if it is recorded beside the snapshot.
             await self._store_result_in_repository(None)
+            if has_archive:
+                await self._test_archive()
         except SnapshotRejected as rejected:
             outcome, error = DrillOutcome.FAILED, rejected.error
             with contextlib.suppress(QuiesceError):
@@ -247,8 +265,8 @@ class RunningDrill:
         self.drill = self.drill.with_outcome(outcome, error, self._clock().unix_ms)
         log.info("restore drill ended", id=self.drill.id, outcome=outcome, error=error and str(error))
 
-    async def _restore_and_check(self) -> None:
-        """Perform the steps that test the snapshot.
+    async def _restore_and_check(self) -> bool:
+        """Perform the steps that test the snapshot. Return whether its repository has an archive of its cluster.
 
         Raises:
             SnapshotRejected: the snapshot is at fault.
@@ -256,9 +274,7 @@ class RunningDrill:
             QuiesceError: a step failed for another reason.
         """
         cluster, repository = self._cluster, self.drill.repository
-        manifest = await self._run_step(
-            DrillStep.CHOOSE, self._repositories.find_manifest(repository, self.drill.snapshot_id)
-        )
+        manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
         self._update_drill(content_id=manifest.content_id, bytes_raw=manifest.totals.bytes_raw)
         protection = self._repositories.known_repositories.get_expected_protection(repository).to_message()
         address = self._repositories.known_repositories.add_profile(repository)
@@ -285,6 +301,48 @@ class RunningDrill:
         if assertion_error is not None:
             # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
             raise assertion_error
+        return has_archive
+
+    async def _choose(self) -> tuple[Manifest, bool]:
+        manifest = await self._repositories.find_manifest(self.drill.repository, self.drill.snapshot_id)
+        return manifest, manifest.complete and await self._repositories.has_archive(
+            self.drill.repository, manifest.cluster_id
+        )
+
+    async def _test_archive(self) -> None:
+        """Perform the ARCHIVE_STEPS."""
+        known_repositories, repository = self._repositories.known_repositories, self.drill.repository
+        task = ProofTask(
+            known_repositories.add_profile(repository),
+            known_repositories.get_expected_protection(repository),
+            self.drill.snapshot_id,
+        )
+        result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_progress))
+        self._update_drill(proven_from=result.base_id)
+        await self._run_step(DrillStep.REPLAY, self._restore_end(task, ResolvedTarget.FromString(result.end)))
+        self._update_drill(restored_end=result.end)
+
+    async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
+        """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
+        base = await self._repositories.find_manifest(self.drill.repository, end.snapshot_id)
+        if (
+            base.snapshot_id == source.snapshot_id
+            and end.position == ChangePosition(base.log_position.index).to_message()
+        ):
+            return
+        await self._cluster.clean()
+        await self._cluster.start(base)
+        restored = await self._cluster.restore(
+            source.repository,
+            source.protection.to_message(),
+            base.snapshot_id,
+            lambda restore: self._report_progress(restore=restore),
+            end.position,
+        )
+        expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
+        expected_counts = {database.name: database.records for database in expected.databases}
+        if difference := find_count_mismatch(expected_counts, await self._cluster.count()):
+            raise self.drill.build_step_error(f"at the end of the archive, {difference}")
 
     async def _check_assertions(self) -> DrillFailed | None:
         """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
@@ -460,6 +518,8 @@ def drill_to_message(drill: Drill) -> DrillReport:
         index_entries=drill.index_entries,
         links=drill.links,
         dangling_links=drill.dangling_links,
+        proven_from_snapshot_id=drill.proven_from,
+        restored_end=ResolvedTarget.FromString(drill.restored_end) if drill.restored_end else None,
         error_reason=failure.reason if failure else "",
         error_message=failure.message if failure else "",
     )

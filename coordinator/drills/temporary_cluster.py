@@ -20,6 +20,7 @@ import msgspec
 
 from coordinator.drills.assertion_process import AssertionTask
 from coordinator.drills.assertions import DrillAssertion
+from coordinator.drills.archive_proof import ProofResult, ProofTask
 from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (
@@ -28,8 +29,10 @@ from quiesce.errors import (
     NoSpaceForDrill,
     Unavailable,
     build_disk_error,
+    build_error_from_reason,
 )
 from quiesce.text import format_size
+from quiesce.v1.change_pb2 import ChangePosition
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
 from quiesce_core.base.file_locks import lock_private_directory
 from quiesce_core.daemon.child_process import ChildCommand, describe_exit_code, find_free_port
@@ -182,8 +185,9 @@ class TemporaryCluster:
         protection: RepositoryProtection,
         snapshot_id: str,
         on_progress: Callable[[RestoreProgress], None],
+        until: ChangePosition | None = None,
     ) -> RestoreProgress:
-        """Load the snapshot, and return the last progress of the node.
+        """Load the snapshot, with the archived changes up to `until`, and return the last progress of the node.
 
         Raises:
             DamagedObject: an object of the snapshot is damaged.
@@ -194,6 +198,7 @@ class TemporaryCluster:
             snapshot_id=snapshot_id,
             cluster_id=generate_cluster_id(),
             members=[Member(node_id=_NODE_ID, address=self._address)],
+            until=until,
         )
 
         async def load_snapshot() -> RestoreProgress:
@@ -251,6 +256,22 @@ class TemporaryCluster:
         self._children.remove(child)
         return problems + [ending] * (len(assertions) - len(problems))
 
+    async def prove_archive(self, task: ProofTask, on_progress: Callable[[], None]) -> ProofResult:
+        """Run the proof of the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
+        child = await self._start_child_process(
+            "proof", read_output=True, module=ProofTask.__module__, stdin=msgspec.json.encode(task)
+        )
+        last_line = b""
+        async for last_line in child.read_lines():  # noqa: B007 - the last line is the result
+            on_progress()
+        if (exit_code := await child.wait()) != 0:
+            raise _build_exit_error(child, exit_code)
+        self._children.remove(child)
+        result = msgspec.json.decode(last_line, type=ProofResult)
+        if result.error_reason:
+            raise build_error_from_reason(result.error_reason, result.error_fields)
+        return result
+
     async def stop(self) -> None:
         """Stop the node with SIGTERM."""
         node = self._children[-1]
@@ -278,11 +299,12 @@ class TemporaryCluster:
         return _parse_check_result(result_json)
 
     async def clean(self) -> None:
-        """Kill all processes and remove the directory. May be called at any time, and more than once."""
+        """Kill all processes and remove the directory. May be called at any time. `start` may follow."""
         await asyncio.gather(*self._shielded_tasks, return_exceptions=True)
         for child in self._children:
             with contextlib.suppress(TimeoutError):
                 await child.kill()
+        self._children.clear()
         if self._directory is not None:
             await asyncio.to_thread(self._scratch.remove, self._directory)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.backup import effects
 from coordinator.backup.effects import Abort, BackupEffect
-from coordinator.drills.drill import DrillStep
+from coordinator.drills.drill import ARCHIVE_STEPS, DrillStep
 
 # Only after a takeover. So two coordinators must die.
 _AFTER_A_DEATH = (effects.FindLease, effects.TakeOver)
@@ -54,7 +54,7 @@ RETENTION_POINTS = (
     "repository.garbage.named",
 )
 # While a snapshot is restored into a temporary node and checked.
-_DRILL_STEPS = [step.value for step in DrillStep if step is not DrillStep.DONE]
+_DRILL_STEPS = [step.value for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
 DRILL_POINTS = tuple(f"drill.{step}.{side}" for step in _DRILL_STEPS for side in ("before", "after"))
 NODE_POINTS = (
     "node.lease.taken",

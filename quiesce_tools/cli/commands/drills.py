@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from quiesce.client import Drills
+from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_duration, format_size, format_time
 from quiesce.v1.drill_pb2 import Assertion, DrillProgress, DrillReport
 from quiesce_core.snapshot.manifest import LATEST
@@ -144,6 +145,11 @@ def drill_to_json(drill: DrillReport) -> dict[str, Any]:
         "bytes_raw", "index_entries", "links", "dangling_links",
     )  # fmt: skip
     json_form["parts_ms"] = {part.step: part.took_ms for part in drill.parts}
+    if drill.HasField("restored_end"):
+        json_form |= {
+            "proven_from_snapshot_id": drill.proven_from_snapshot_id,
+            "restored_end": point_to_json(drill.restored_end),
+        }
     if drill.error_reason:
         json_form["error"] = {"reason": drill.error_reason, "message": drill.error_message}
     return json_form
@@ -162,6 +168,14 @@ def _format_drill_report(drill: DrillReport) -> str:
         "Index entries": f"{drill.index_entries:,}",
         "Links": f"{drill.links:,} resolved, {drill.dangling_links:,} dangling, as in the cluster",
     }
+    if drill.HasField("restored_end"):
+        base_id = drill.proven_from_snapshot_id
+        lines["Proof"] = (
+            f"snapshot {base_id} and its changes give this one"
+            if base_id
+            else "none: no unbroken changes lead to it from an earlier snapshot"
+        )
+        lines["End of archive"] = f"restored, at {format_point(drill.restored_end)}"
     return format_properties(lines)
 
 

@@ -102,6 +102,9 @@ class FakeTemporaryCluster:
         await self._called("assert")
         return [self.assertion_problems.get(assertion.query, "") for assertion in assertions]
 
+    async def prove_archive(self, _task: object, _on_progress: object) -> None:
+        await self._called("prove")
+
     async def stop(self) -> None:
         await self._called("stop")
 

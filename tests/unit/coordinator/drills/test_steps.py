@@ -20,7 +20,15 @@ from coordinator.backup.model import ClockReading
 from coordinator.config import get_default_drill_directory
 from coordinator.drills import drill as drill_module
 from coordinator.drills.assertions import DrillAssertion
-from coordinator.drills.drill import Drill, DrillOutcome, DrillStep, DrillTimeouts, RunningDrill, find_check_mismatch
+from coordinator.drills.drill import (
+    ARCHIVE_STEPS,
+    Drill,
+    DrillOutcome,
+    DrillStep,
+    DrillTimeouts,
+    RunningDrill,
+    find_check_mismatch,
+)
 from coordinator.drills.temporary_cluster import DrillCheckResult, ProcessFailed, ScratchDirectory, TemporaryCluster
 from quiesce import errors
 from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
@@ -31,7 +39,7 @@ from tests.unit.coordinator.drills.fakes import RECORDS, FakeTemporaryCluster, p
 from tests.unit.coordinator.fakes import new_repository, new_threads
 from tests.virtual_time import in_virtual_time
 
-STEPS = [step for step in DrillStep if step is not DrillStep.DONE]
+STEPS = [step for step in DrillStep if step not in (*ARCHIVE_STEPS, DrillStep.DONE)]
 BROKEN = errors.QuiesceError(detail="it broke")
 DAMAGED = errors.DamagedObject(object="packs/aa", repository="/r", detail="one bit")
 SHORT_TIMEOUTS = DrillTimeouts(
@@ -84,6 +92,9 @@ class DrillHarness:
         await self.perform(DrillStep.CHOOSE)
         return open_repository(location).find_snapshot(snapshot_id)
 
+    async def has_archive(self, _location: str, _cluster_id: str) -> bool:
+        return DrillStep.PROVE in self.behaviour
+
     async def put_drill_record(self, _location: str, record: DrillRecord) -> None:
         await self.perform(DrillStep.RECORD)
         self.records.append(record)
@@ -128,6 +139,15 @@ def location(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drill_module, "_GRACE_S", 0.01)
+
+
+@pytest.mark.parametrize("how", [is_damaged, ends_its_process, hangs])
+@in_virtual_time
+async def test_bad_archive_fails_the_drill_but_not_the_snapshot(location: str, how: Behaviour) -> None:
+    steps = DrillHarness(location, {DrillStep.PROVE: how})
+    assert (await steps.run()).outcome is DrillOutcome.FAILED
+    assert [record.verified for record in steps.records] == [True]
+    assert steps.begun[-2:] == [DrillStep.PROVE, DrillStep.CLEAN]
 
 
 @in_virtual_time

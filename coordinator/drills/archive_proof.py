@@ -1,0 +1,134 @@
+"""Proves that a snapshot and the archived changes after it give the next snapshot.
+
+The two share no input: a worker has read the next snapshot from a replica's store, and the changes come from the
+change log. A drill runs the proof in a child process, because it merges all changed records. That process reads a
+`ProofTask` from standard input. It writes empty lines as progress, and then a `ProofResult`.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from quiesce.errors import ChangesDoNotFit, QuiesceError
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive import Archive
+from quiesce_core.repository.archive_outline import compute_window, get_snapshot_position
+from quiesce_core.repository.protection import Protection
+from quiesce_core.repository.recovery_point import RecoveryPoint, read_checked_table
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.targets import resolve_target
+from quiesce_core.snapshot.history import build_exact_selector
+from quiesce_core.snapshot.manifest import Manifest
+
+# A drill may begin before the archive has reached its snapshot. It waits this long for the missing changes.
+ARCHIVE_WAIT_S = 90.0
+_POLL_S = 1.0
+
+
+class ProofTask(msgspec.Struct, frozen=True):
+    """The input of the child process."""
+
+    repository: str
+    protection: Protection
+    snapshot_id: str
+
+
+class ProofResult(msgspec.Struct, frozen=True):
+    """The result of `prove_snapshot`, and the encoded `ResolvedTarget` of the archive's end. Or an error."""
+
+    base_id: str = ""
+    end: bytes = b""
+    error_reason: str = ""
+    error_fields: dict[str, str] = {}
+
+
+def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Callable[[], None]) -> str:
+    """Compare a snapshot with the one before it and the changes between them. Return the id of that earlier snapshot.
+
+    The result is empty if nothing can be proved: it is the first snapshot of the archive, or the first after a gap.
+
+    Raises:
+        ChangesDoNotFit: the two states differ.
+        The errors of `RecoveryPoint`.
+    """
+    archive, position = Archive(repository, snapshot.cluster_id), get_snapshot_position(snapshot)
+    window = compute_window(archive)
+    span = next((span for span in reversed(window.ranges) if span.start < position), None)
+    if span is None or (span.end < position and any(gap.after >= span.end for gap in window.outline.gaps)):
+        return ""
+    base = [earlier for earlier in span.snapshots if get_snapshot_position(earlier) < position][-1]
+
+    def compare_at(until: ChangePosition) -> None:
+        point = RecoveryPoint(repository, base, until=until, on_progress=on_progress)
+        _compare_with_snapshot(point, snapshot)
+
+    with pin_while_reading(repository, base.snapshot_id, "a drill reads it", on_pin_failure=lambda _: None):
+        try:
+            # If the cluster is idle, its archive has all changes long before it has the position.
+            compare_at(min(span.end, position))
+        except ChangesDoNotFit:
+            if span.end >= position:
+                raise
+            if not _wait_for_position(archive, position, on_progress):
+                return ""
+            compare_at(position)
+    return base.snapshot_id
+
+
+def _wait_for_position(archive: Archive, position: ChangePosition, on_progress: Callable[[], None]) -> bool:
+    deadline_s = time.monotonic() + ARCHIVE_WAIT_S
+    while (end := archive.read_end()) is None or end.position < position:
+        if time.monotonic() >= deadline_s:
+            return False
+        on_progress()
+        time.sleep(_POLL_S)
+    return True
+
+
+def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
+    """Raise ChangesDoNotFit unless a point has the databases and the pages of a snapshot."""
+    own, expected = ({(entry.name, entry.id) for entry in state.databases} for state in (point.manifest, snapshot))
+    differing = sorted({name for name, _ in own ^ expected}) or point.list_differing_databases(
+        read_checked_table(point.repository, snapshot), point.list_rows
+    )
+    if differing:
+        detail = f"with them, database `{differing[0]}` is not as in the next snapshot, {snapshot.snapshot_id}"
+        raise ChangesDoNotFit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
+
+
+def main() -> None:
+    """Run the task on standard input."""
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=ProofTask)
+    # Lines of the log must not get between the results.
+    results, sys.stdout = sys.stdout.buffer, sys.stderr
+    reported_s = 0.0
+
+    def report_progress() -> None:
+        nonlocal reported_s
+        if time.monotonic() - reported_s >= _POLL_S:
+            reported_s = time.monotonic()
+            results.write(b"\n")
+            results.flush()
+
+    try:
+        repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
+        snapshot = repository.read_manifest(task.snapshot_id)
+        base_id = prove_snapshot(repository, snapshot, report_progress)
+        selector = build_exact_selector(repository.list_snapshots(), snapshot.cluster_id)
+        end = resolve_target(repository, RecoveryTarget(end=True), cluster_id=selector)
+        result = ProofResult(base_id, end.SerializeToString())
+    except QuiesceError as error:
+        result = ProofResult(error_reason=error.reason(), error_fields=error.fields)
+    results.write(msgspec.json.encode(result) + b"\n")
+    results.flush()
+
+
+if __name__ == "__main__":
+    main()
