@@ -257,7 +257,7 @@ class TemporaryCluster:
         return problems + [ending] * (len(assertions) - len(problems))
 
     async def prove_archive(self, task: ProofTask, on_progress: Callable[[], None]) -> ProofResult:
-        """Run the proof of the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
+        """Prove the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
         child = await self._start_child_process(
             "proof", read_output=True, module=ProofTask.__module__, stdin=msgspec.json.encode(task)
         )

@@ -24,12 +24,18 @@ def new_replica(directory: Path, level: int = LEVEL) -> Replica:
     return replica
 
 
-def back_up(replica: Replica, repository: Repository, snapshot_id: str, databases: tuple[str, ...] = ()) -> Manifest:
+def back_up(
+    replica: Replica,
+    repository: Repository,
+    snapshot_id: str,
+    databases: tuple[str, ...] = (),
+    time_ms: int = 1_700_000_000_000,
+) -> Manifest:
     """Publish a snapshot of a replica. Earlier snapshots in the repository are its base."""
     checkpoint = replica.directory / "backed-up"
     replica.state.store.create_checkpoint(checkpoint)
     index, term = replica.state.applied
-    position = ManifestPosition(term, index, 1_700_000_000_000, 5)
+    position = ManifestPosition(term, index, time_ms, 5)
     with CheckpointReader(checkpoint) as reader:
         known = find_reusable_content(
             repository, "c1", position, [database.name for database in reader.list_databases()], print
