@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.unit.nodes.state.changes import LoggingReplica
-
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import open_repository
@@ -13,6 +11,7 @@ from quiesce_core.repository.archive import Archive
 from quiesce_core.snapshot import Manifest
 from tests.archives import get_position
 from tests.unit.nodes.offline.restored import back_up
+from tests.unit.nodes.state.changes import LoggingReplica
 from tests.unit.nodes.state.entries import tick
 
 START_MS = 1_700_000_000_000

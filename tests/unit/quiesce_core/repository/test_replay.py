@@ -29,7 +29,17 @@ from quiesce_core.repository.recovery_point import RecoveryPoint
 from quiesce_core.snapshot import Manifest
 from tests.unit.nodes.offline.restored import new_replica
 from tests.unit.nodes.state import entries
-from tests.unit.nodes.state.entries import Replica, alter, body, command, create, new_class, new_database, write
+from tests.unit.nodes.state.entries import (
+    Replica,
+    alter,
+    body,
+    command,
+    create,
+    new_class,
+    new_database,
+    new_index,
+    write,
+)
 from tests.unit.quiesce_core.repository.archived import ArchivedReplica
 
 CLUSTERS, POSITIONS = range(6, 10), (*range(8), *range(1022, 1028))

@@ -176,7 +176,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
     source.archive = Archive(source.repository, "c1", lambda: START_MS - 100_000)
     source.apply_ok(set_number(4), set_number(5))
     source.write_file()
-    with pytest.raises(OutsideRecoveryWindow, match="ahead.*Give a position"):
+    with pytest.raises(OutsideRecoveryWindow, match=r"ahead.*Give a position"):
         resolve(source, 10)
 
 
