@@ -68,6 +68,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "large-import": large_import.run,
     "recover": recovery.run_recoveries,
     "recover-ten-million": recovery.run_tenfold,
+    "replay": recovery.run_replay,
     "repositories": repositories.run,
     "scale": scale.run,
 }

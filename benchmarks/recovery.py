@@ -26,7 +26,7 @@ from benchmarks import graph_export
 from benchmarks.graph_export import EDGES, VERTICES
 from benchmarks.memory_use import list_descendants, read_peak_bytes
 from benchmarks.report import rows_table, write_json
-from quiesce import RID
+from quiesce import RID, Client
 from quiesce.records import update
 from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import remove_tree
@@ -34,6 +34,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import create_repository, generate_key
 from tests.s3_proxy import Proxy, running_proxy
 from tests.s3_server import running_s3
+from tests.scenarios import archiving
 from tests.scenarios.cluster import STABLE_LEADER, Cluster
 
 RECORDS = int(os.environ.get("RECORDS", "1000000"))
@@ -42,6 +43,8 @@ ROUNDS = int(os.environ.get("ROUNDS", "3"))
 DATABASE = "graph"
 DELAY_S = 0.030
 CHANGED_RECORDS = 100
+# The records in each of successive writes: single ones, small transactions, and the batch of an UPDATE.
+WRITE_SIZES = (*[1] * 10, *[10] * 9, 400, 500)
 MEMORY_GOAL_MIB = 450
 
 
@@ -97,12 +100,15 @@ class Site:
         return open_repository(self.repository).find_snapshot("latest").snapshot_id
 
     def change_scattered_records(self) -> list[RID]:
-        vertices = self.records * 3 // 10
-        numbers = self.random.sample(range(self.records - 1), CHANGED_RECORDS)
-        rids = [RID(VERTICES, number) if number < vertices else RID(EDGES, number - vertices) for number in numbers]
         with self.cluster.client() as client:
-            records = client.get(DATABASE, rids).values()
-            client.write(DATABASE, [update(record.rid, {**record, "mark": clock_ms()}) for record in records])
+            return self.update_scattered_records(client, CHANGED_RECORDS)
+
+    def update_scattered_records(self, client: Client, count: int) -> list[RID]:
+        vertices = self.records * 3 // 10
+        numbers = self.random.sample(range(self.records - 1), count)
+        rids = [RID(VERTICES, number) if number < vertices else RID(EDGES, number - vertices) for number in numbers]
+        records = client.get(DATABASE, rids).values()
+        client.write(DATABASE, [update(record.rid, {**record, "mark": clock_ms()}) for record in records])
         return rids
 
     def restore(self, snapshot_id: str, python_options: Sequence[str] = ()) -> Cost:
@@ -216,6 +222,25 @@ def run_reads(directory: Path) -> None:
         percent = 100 * results.compute_median("one record", "fetched_mb") / stored_mb
         results.compare(f"one record, in % of the snapshot's {stored_mb:.1f} MB", percent, 1.0)
     results.report(f"Reading {RECORDS:,} records from a distant bucket", directory / "aged-restore.json")
+
+
+def run_replay(directory: Path) -> None:
+    """Compare the restore of a snapshot with that of the snapshot and as many changed records."""
+    results, name = Results(), f"restore with {RECORDS:,} changes"
+    with open_site(directory, RECORDS) as site:
+        archiving.turn_on(site.cluster)
+        snapshot_id = open_repository(site.repository).find_snapshot("latest").snapshot_id
+        with site.cluster.client() as client:
+            for size in WRITE_SIZES * (RECORDS // sum(WRITE_SIZES)):
+                site.update_scattered_records(client, size)
+        archiving.wait_until_restorable(site.cluster)
+        site.cluster.coordinator.stop()
+        for _ in range(ROUNDS):
+            results.add("restore", site.restore(snapshot_id))
+            results.add(name, site.restore("--at=end"))
+        if not results.compare_times(name, "restore", 3.0):
+            site.restore("--at=end", ("-m", "cProfile", "-o", str(directory / "replay.profile")))
+    results.report(f"Restoring {RECORDS:,} records and their changes from a distant bucket", directory / "replay.json")
 
 
 def run_recoveries(directory: Path) -> None:

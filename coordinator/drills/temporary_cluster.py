@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from coordinator.drills.archive_proof import ProofResult, ProofTask
 from coordinator.drills.assertion_process import AssertionTask
 from coordinator.drills.assertions import DrillAssertion
-from coordinator.drills.archive_proof import ProofResult, ProofTask
 from coordinator.restore import check_awaiting_restore, restore_cluster
 from quiesce.client import AsyncClient
 from quiesce.errors import (
