@@ -72,7 +72,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "repositories": repositories.run,
     "scale": scale.run,
 }
-DEFAULT = ["backup-latency", *CASES, "aged-restore", "archiver", "recover"]
+DEFAULT = ["backup-latency", *CASES, "aged-restore", "replay", "archiver", "recover"]
 
 
 @click.command()

@@ -590,6 +590,12 @@ class LaterChangesExist(QuiesceError, status=Status.FAILED_PRECONDITION):
     """
 
 
+class TooManyChanges(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
+    """More than {limit} of changes lie between snapshot {snapshot_id} and this time. That is the coordinator's limit
+    for queries. Give the address of the repository with `--repository`, or recover the database under another name.
+    """
+
+
 class ChangesDoNotFit(QuiesceError, status=Status.DATA_LOSS):
     """The archived changes do not fit snapshot {snapshot_id}: {detail}. Use a snapshot without changes, or an earlier
     time. Make a backup, so that later times have a new base, and report this as a bug.

@@ -35,6 +35,8 @@ SNAPSHOT_READS = 4
 SNAPSHOT_READ_S = 45
 SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
 OPEN_SNAPSHOT_DATABASES = 4
+# The changed records that a coordinator reads for one time between snapshots. They go into a temporary file.
+SERVED_CHANGES_BYTES = 2048 * MEBIBYTE
 # Such calls that are open at the same time, including those that wait.
 SNAPSHOT_READ_CALLS = 128
 # Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.

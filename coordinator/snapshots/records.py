@@ -37,6 +37,7 @@ from quiesce.limits import (
     GET_IDS,
     OPEN_SNAPSHOT_DATABASES,
     READ_RESPONSE_BYTES,
+    SERVED_CHANGES_BYTES,
     SNAPSHOT_READ_BYTES,
     SNAPSHOT_READ_S,
     SNAPSHOT_READS,
@@ -289,7 +290,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
-            own_point = point or RecoveryPoint(repository, manifest, until=key.until, is_pinned=False)
+            own_point = point or RecoveryPoint(
+                repository, manifest, until=key.until, is_pinned=False, max_change_bytes=SERVED_CHANGES_BYTES
+            )
             return _OpenDatabase(own_point, own_point.open_database(key.name))
 
         if (opened := self._open_databases.get(key)) is None:

@@ -12,7 +12,9 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -45,7 +47,7 @@ class SpillFile:
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
-        self._file = tempfile.SpooledTemporaryFile(_SPOOLED_BYTES, dir=directory and str(directory))  # noqa: SIM115
+        self._file = tempfile.SpooledTemporaryFile(_SPOOLED_BYTES, dir=str(directory) if directory else None)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
         self._lock = threading.Lock()
         self._size = 0
@@ -127,21 +129,27 @@ class ChangedPages:
 
     def merge_page(self, page: int, segments: Iterable[list[tuple[bytes, bytes]]]) -> Iterator[bytes]:
         """Yield the segments of a page after its changes, given the stored records of each segment before them."""
-        return encode_segments(self._merge_records(self.read_page(page), segments))
+        return encode_segments(chain.from_iterable(self._merge_records(self.read_page(page), segments)))
 
     def _merge_records(
         self, changes: PageChanges, segments: Iterable[list[tuple[bytes, bytes]]]
-    ) -> Iterator[tuple[int, bytes]]:
+    ) -> Iterator[Iterator[tuple[int, bytes]]]:
         """Yield the records of a page in order. A page can have gigabytes, so it takes one segment at a time."""
+        records: PageChanges = {}
         for stored in segments:
-            records: PageChanges = {int.from_bytes(key): value for key, value in stored}
-            last_position = max(records)
-            records.update({position: value for position, value in changes.items() if position <= last_position})
-            changes = {position: value for position, value in changes.items() if position > last_position}
-            yield from self._load_in_order(records)
-        yield from self._load_in_order(changes)
+            if records:
+                # The segment before this one gets the changes up to here.
+                first = int.from_bytes(stored[0][0])
+                records.update({position: changes.pop(position) for position in list(changes) if position < first})
+                yield self._load_in_order(records)
+            keys, values = zip(*stored, strict=True)
+            records = dict(zip(map(int.from_bytes, keys), values, strict=True))
+        yield self._load_in_order(records | changes)
 
     def _load_in_order(self, records: PageChanges) -> Iterator[tuple[int, bytes]]:
-        for position in sorted(records):
-            if value := records[position]:
-                yield position, value if isinstance(value, bytes) else self._file.read(value)
+        positions = sorted(filter(records.get, records))
+        values: Iterable[Any] = map(records.get, positions)
+        # This runs for each record, so it avoids calls of Python functions.
+        if tuple in set(map(type, records.values())):
+            values = map(self.load_value, values)
+        return zip(positions, values, strict=True)

@@ -73,6 +73,7 @@ _CACHED_RECORD_BYTES = 128
 _POSITION = struct.Struct(">Q")
 # In a row, in place of the number of a pack: the frame is in the temporary file.
 _MERGED = -1
+_CHANGES_PER_PROGRESS = 32
 _DEFINITION = DATABASE_PAGE, 0
 _get_page = attrgetter("cluster", "page")
 
@@ -96,6 +97,7 @@ class RecoveryPoint:
             Otherwise reads raise SnapshotDeleted instead of DamagedObject if the snapshot is gone.
         on_progress: is called often while changes are read or merged. It may raise an error to stop that.
         temporary_directory: for the changed records. None: the default directory for temporary files.
+        max_change_bytes: the limit for the changed records. None: no limit.
 
     Attributes:
         snapshot: the manifest of the snapshot. `table` is its page table.
@@ -117,6 +119,7 @@ class RecoveryPoint:
         is_pinned: bool = True,
         on_progress: Callable[[], None] = lambda: None,
         temporary_directory: Path | None = None,
+        max_change_bytes: int | None = None,
     ) -> None:
         self._is_pinned = is_pinned
         self._on_progress = on_progress
@@ -126,7 +129,7 @@ class RecoveryPoint:
         self.table = read_checked_table(repository, manifest)
         self._fetcher = PackFetcher(repository, manifest, self.table)
         self._cache = _SegmentCache()
-        self._replay = ChangeReplay(manifest, temporary_directory)
+        self._replay = ChangeReplay(manifest, temporary_directory, max_change_bytes)
         # The databases that the changes have touched, and their rows after the merge, by name.
         self._changed: dict[str, ReplayedDatabase] = {}
         self._merged_rows: dict[str, list[SegmentRow]] = {}
@@ -142,9 +145,12 @@ class RecoveryPoint:
                 detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
             )
         replay.begin(self.table)
-        for change in Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until):
+        for count, change in enumerate(
+            Archive(self.repository, snapshot.cluster_id).read_changes(self.position, until)
+        ):
             replay.apply(change)
-            self._on_progress()
+            if count % _CHANGES_PER_PROGRESS == 0:
+                self._on_progress()
         self.manifest, self.position = replay.finish(until), until
         self._changed = {database.name: database for database in replay.databases.values() if database.is_changed}
 

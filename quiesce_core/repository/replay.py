@@ -13,8 +13,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from quiesce.errors import ChangesDoNotFit
+from quiesce.errors import ChangesDoNotFit, TooManyChanges
 from quiesce.records.changes import ChangePosition
+from quiesce.text import format_size
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.repository import changed_pages
@@ -71,20 +72,23 @@ class ChangeReplay:
     Args:
         snapshot: a snapshot of all databases.
         directory: gets a temporary file for the changed records. None: the default directory for such files.
+        max_bytes: the limit for all changed records, as they count in memory. None: no limit.
 
     Raises:
         ChangesDoNotFit: a change is of a database that does not exist.
+        TooManyChanges: the changes exceed `max_bytes`.
         DiskFailed: the temporary file cannot be written.
     """
 
-    def __init__(self, snapshot: Manifest, directory: Path | None) -> None:
+    def __init__(self, snapshot: Manifest, directory: Path | None, max_bytes: int | None) -> None:
         self._snapshot = snapshot
         self.file = SpillFile(directory)
         # By id, because a publication changes names.
         self.databases: dict[int, ReplayedDatabase] = {}
         self._next_database = snapshot.source.next_database if snapshot.source else 0
         self._time_ms = snapshot.log_position.time_ms
-        self._buffered_bytes = 0
+        self._max_bytes = max_bytes
+        self._buffered_bytes = self._spilled_bytes = 0
 
     def begin(self, table: PageTable) -> None:
         """Note the databases in the page table of the snapshot."""
@@ -143,6 +147,9 @@ class ChangeReplay:
         return ChangesDoNotFit(snapshot_id=self._snapshot.snapshot_id, detail=detail)
 
     def _spill(self) -> None:
+        self._spilled_bytes += self._buffered_bytes
+        if self._max_bytes is not None and self._spilled_bytes > self._max_bytes:
+            raise TooManyChanges(snapshot_id=self._snapshot.snapshot_id, limit=format_size(self._max_bytes))
         for database in self.databases.values():
             for pages in database.pages.values():
                 pages.spill()

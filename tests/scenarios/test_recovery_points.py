@@ -37,10 +37,10 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     with site.connect_application() as client:
         client.command(DATABASE, "UPDATE Person SET name = 'Good' WHERE number < 5")
         good, good_time = contents(client), str(format_rfc3339(clock_ms()))
-        with client.open_view(DATABASE) as view:
-            token = view.watch_token
+        events = client.watch(DATABASE, progress=True)
+        next(events)
         client.command(DATABASE, "UPDATE Person SET name = 'Wrong'")
-        statement = format_statement_id(next(iter(client.watch(DATABASE, after=token))).statement_id)
+        statement = format_statement_id(next(event for event in events if not event.is_progress).statement_id)
         client.command("orders", "CREATE CLASS Later")
     wait_for_site_archive(site)
 
@@ -103,7 +103,9 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
         for first in (1_000_000, 2_000_000, 3_000_000):
             threading.Thread(target=write_pairs, args=(client, first, confirmed, lost), daemon=True).start()
         until(lambda: confirmed and time.monotonic() - confirmed[0].confirmed_s > 2 * MAX_LOSS_S, 120, "clients write")
-        reported = ChangePosition.parse(site.read_status()["archive"]["position"])
+        reported = ChangePosition.parse(
+            until(lambda: site.read_status()["archive"], 120, "the status is known")["position"]
+        )
         lost_s = time.monotonic()
         site.lose_site()
         lost.set()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -24,9 +26,11 @@ from quiesce.errors import (
     ServerOverloaded,
     SnapshotDeleted,
     SnapshotReadTimeout,
+    TooManyChanges,
     UnknownRepository,
 )
 from quiesce.limits import SNAPSHOT_READS
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
 from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
@@ -40,7 +44,9 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot import decode_manifest
 from tests.unit.coordinator.fakes import FakeDocuments
 from tests.unit.coordinator.repositories.test_stalls import HangingMount
+from tests.unit.nodes.state.entries import alter, create, new_class, new_database, write
 from tests.unit.nodes.worker.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.unit.quiesce_core.repository.archived import ArchivedReplica
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
@@ -238,3 +244,36 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
         mount.repair()
     monkeypatch.setattr(records, "_QUEUE_S", 60)
     assert (await site.get("s1")).records
+
+
+async def test_point_between_snapshots_is_served_within_its_history_and_limit(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This cluster was restored from `c1` after the first change. The second one belongs to another history."""
+    with closing(ArchivedReplica(tmp_path / "c1")) as source:
+        source.apply_ok(new_database(), alter(new_class("A")))
+        source.back_up("s9")
+        first, second = (source.apply_ok(write(create("A", n=number))) for number in range(2))
+        source.write_file()
+    shutil.rmtree(site.other_repository.location)
+    shutil.copytree(source.repository.location, site.other_repository.location)
+    site.members.CopyFrom(MemberList(cluster_id="c2", cluster_name="c1"))
+    site.members.ancestors.add(cluster_id="c1", index=first.log_index)
+
+    def query(at: ChangePosition) -> list[object]:
+        with SnapshotRecords(site.address, insecure=True) as client:
+            served = client.open("latest", "people", repository="other", at=str(at))
+            return [len(served.get_records([(6, 0), (6, 1)])), *(row["n"] for row in served.query("SELECT FROM A"))]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(records, "SERVED_CHANGES_BYTES", 10)
+        with pytest.raises(TooManyChanges):
+            await asyncio.to_thread(query, first)
+    assert [await asyncio.to_thread(query, at) for at in (first, second)] == [[1, 0], [2, 0, 1]]
+    log_in(ROLE_READER)
+    request = messages.GetSnapshotRecordsRequest(repository="other", snapshot_id="s9", database="people")
+    request.until.CopyFrom(first.to_message())
+    await site.service.Get(request, NO_CONTEXT)
+    request.until.CopyFrom(second.to_message())
+    with pytest.raises(NotAllowed):
+        await site.service.Get(request, NO_CONTEXT)

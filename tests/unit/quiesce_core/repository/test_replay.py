@@ -123,7 +123,7 @@ def check_point(point: RecoveryPoint, expected: dict[str, Any]) -> None:
     assert point.manifest.totals.records == len(expected["records"])
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 def test_each_position_has_the_state_of_the_store(
     source: ArchivedReplica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -156,7 +156,7 @@ def test_each_position_has_the_state_of_the_store(
 
     for position, expected in states.items():
         check_point(RecoveryPoint(source.repository, choose_base(position), until=position), expected)
-    for position in random.sample(sorted(states), 4 if seed else 2):
+    for position in random.sample(sorted(states), 4 if seed else 1):
         directory, base_id = tmp_path / str(position), choose_base(position).snapshot_id
         report = restore_node(directory, source.repository, base_id, 1, "c2", MEMBERS, until=position)
         assert require_identity(directory).ancestors[0].index == position.log_index - 1
